@@ -23,7 +23,7 @@ def run(short: bool = False) -> Result:
     with RabbitCluster() as cluster, scene(cluster.url) as here:
         fleet = Fleet(here)
         # RabbitMQ 3.10 cannot start a node again that was killed while it created a stream.
-        eventually(lambda: cluster.has_leader(HISTORY) and cluster.has_leader(METRICS))
+        eventually(lambda: cluster.leader_of(HISTORY) and cluster.leader_of(METRICS))
         outages, back = [], []
         for number in range(1 if short else 6):
             node = cluster.nodes[number % 3]

@@ -34,7 +34,7 @@ DRIVERS = {
 }
 
 
-def named(kind: str) -> str:
+def driver_name(kind: str) -> str:
     """Returns the name of the selected driver for this kind of server."""
     requested_names = os.environ.get("POSTROOM_TEST_DRIVERS", "").split(",")
     unknown_names = set(filter(None, requested_names)).difference(*DRIVERS.values())
@@ -44,4 +44,4 @@ def named(kind: str) -> str:
 
 def driver(kind: str) -> Driver:
     """Returns the selected driver for this kind of server."""
-    return DRIVERS[kind][named(kind)]
+    return DRIVERS[kind][driver_name(kind)]

@@ -23,7 +23,7 @@ import pymysql
 from pymysql.constants import ER
 
 from testbed.database import Database, DatabaseServer
-from testbed.drivers import DRIVERS, driver, named
+from testbed.drivers import DRIVERS, driver, driver_name
 
 SEARCH_PATH = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
 
@@ -57,7 +57,7 @@ class MariaDB(DatabaseServer):
             "HOST": "127.0.0.1",
             "PORT": str(self.port),
         }
-        if named(self.kind) != "mysqlclient":  # Django then uses PyMySQL.
+        if driver_name(self.kind) != "mysqlclient":  # Django then uses PyMySQL.
             django["OPTIONS"] = DRIVERS[self.kind]["pymysql"].options
         url = f"{driver(self.kind).scheme}://root@127.0.0.1:{self.port}/{name}"
         return Database(self.kind, django, connect, url)

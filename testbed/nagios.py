@@ -62,7 +62,7 @@ define contactgroup {
 """
 
 
-def nagios_folder(definitions: str, folder: Path) -> Path:
+def configure_nagios(definitions: str, folder: Path) -> Path:
     """Writes a configuration with these object definitions into the folder, and returns its main file."""
     (folder / "results").mkdir()
     (folder / "postroom.cfg").write_text(definitions)
@@ -72,7 +72,7 @@ def nagios_folder(definitions: str, folder: Path) -> Path:
     return config
 
 
-def shows(folder: Path, description: str, state: int) -> None:
+def wait_for_state(folder: Path, description: str, state: int) -> None:
     """Waits until the service with this description has the state, and shows the output of Postroom's check. Nagios's
     own output must go to ``folder/output``."""
 

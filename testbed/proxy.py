@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 
-class Way:
+class Direction:
     """The faults of one direction of traffic, which apply to all connections.
 
     Each chunk is delayed by ``latency`` seconds. While ``held`` is true, nothing is forwarded, but connections stay
@@ -31,7 +31,7 @@ class Proxy:
     With ``tls``, the proxy terminates TLS, and connects to the target without it."""
 
     def __init__(self, target: int, tls: ssl.SSLContext | None = None) -> None:
-        self.up, self.down = Way(), Way()
+        self.up, self.down = Direction(), Direction()
         self._target: int | None = target
         self._pairs: set[_Pair] = set()
         self._loop = asyncio.new_event_loop()
@@ -59,7 +59,7 @@ class Proxy:
 
     def heal(self) -> None:
         """Clears the faults of both directions, and resets the open connections, whose peers may be gone."""
-        self.up, self.down = Way(), Way()
+        self.up, self.down = Direction(), Direction()
         self.cut()
 
     @property
@@ -115,7 +115,7 @@ class _Pair:
     def __init__(self, client: Streams, upstream: Streams) -> None:
         self._client, self._upstream = client, upstream
 
-    def start(self, up: Way, down: Way) -> None:
+    def start(self, up: Direction, down: Direction) -> None:
         self.ended = asyncio.gather(
             _forward(self._client[0], self._upstream[1], up, self.reset),
             _forward(self._upstream[0], self._client[1], down, self.reset),
@@ -138,7 +138,7 @@ def _reset(writer: asyncio.StreamWriter) -> None:
 
 
 async def _forward(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Way, reset: Callable[[], None]
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction, reset: Callable[[], None]
 ) -> None:
     loop = asyncio.get_running_loop()
     chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(256)

@@ -435,14 +435,6 @@ class RabbitCluster:
         )
         return next((node for node in self.nodes if node.name == node_name.strip("'")), None)
 
-    def has_leader(self, stream: str) -> bool:
-        """Returns whether a stream exists and has been given a leader, which completes its creation."""
-        response = self.nodes[0].evaluate(
-            f'case rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, <<"{stream}">>)) of'
-            " {ok, Q} -> is_pid(amqqueue:get_pid(Q)); _ -> false end"
-        )
-        return response == "true"
-
     def destroy(self) -> None:
         """Kills all nodes and removes their folders."""
         for node in self.nodes:

@@ -37,7 +37,7 @@ class Supervisord:
         self.folder = Path(tempfile.mkdtemp(prefix="postroom-sv-"))  # A socket's path must be short.
         (self.folder / "conf.d").mkdir()
         (self.folder / "own.conf").write_text(MAIN_CONFIG.format(folder=self.folder))
-        self.print_again(config)
+        self.write_config(config)
         # supervisord uses the system's Python, and the programs must get their variables from the configuration.
         self._environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ} | environment
         self._process = subprocess.Popen(
@@ -65,7 +65,7 @@ class Supervisord:
         self._process.wait(TIMEOUT)
         shutil.rmtree(self.folder)
 
-    def print_again(self, config: str) -> None:
+    def write_config(self, config: str) -> None:
         """Writes the programs' configuration file, with the logs redirected to ``folder``."""
         local_config = config.replace("/var/log/supervisor/", f"{self.folder}/")
         (self.folder / "conf.d" / "postroom.conf").write_text(local_config)

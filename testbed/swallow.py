@@ -14,11 +14,11 @@ class Swallower:
     """Forwards connections from a free loopback port to the port ``target``.
 
     While ``swallowing`` is true, it drops deliveries but forwards all other frames, so the connection looks healthy.
-    With ``until_anew``, it stops once a client that has lost a delivery opens a channel to subscribe again."""
+    With ``until_resubscribed``, it stops when a client that has lost a delivery opens a new channel."""
 
     def __init__(self, target: int) -> None:
         self.swallowing = False
-        self.until_anew = False
+        self.until_resubscribed = False
         self._target = target
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
@@ -73,7 +73,7 @@ class Swallower:
                     if self.swallowing and payload[:4] == BASIC_DELIVER:
                         muted_channels.add(channel)
                         has_dropped = True
-                    elif self.until_anew and has_dropped and payload[:4] == CHANNEL_OPEN_OK:
+                    elif self.until_resubscribed and has_dropped and payload[:4] == CHANNEL_OPEN_OK:
                         self.swallowing = False
                 if channel not in muted_channels:
                     sink.sendall(header + payload)

@@ -130,7 +130,7 @@ class Project:
         figures: dict[str, Any] = listing["queues"][0]
         return figures
 
-    def look(self, queue: str) -> Figures:
+    def broker_figures(self, queue: str) -> Figures:
         """Returns the queue's figures from the broker. This starts no process, so it suits polling."""
         broker = connect(self.broker)
         try:
@@ -140,7 +140,7 @@ class Project:
 
     def empty(self, queue: str) -> bool:
         """Returns whether the broker reports no event that is ready or in hand."""
-        figures = self.look(queue)
+        figures = self.broker_figures(queue)
         return not (figures.ready or figures.in_hand)
 
     def consume_until(self, condition: Callable[[], bool], *options: str) -> "Result":
@@ -160,8 +160,8 @@ class Project:
             json.dumps({"email": f"{number}@example.com", "team": team}) + "\n" for number, team in enumerate(teams)
         )
         self.ok("publish", self.invites, stdin=lines)
-        dead_count = self.look(self.invites).dead
-        self.consume_until(lambda: self.look(self.invites).dead == dead_count + len(teams))
+        dead_count = self.broker_figures(self.invites).dead
+        self.consume_until(lambda: self.broker_figures(self.invites).dead == dead_count + len(teams))
 
 
 class Result:

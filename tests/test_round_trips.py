@@ -14,14 +14,14 @@ from statistics import mode
 
 import pytest
 
-from testbed.drivers import named
+from testbed.drivers import driver_name
 from testbed.postgres_proxy import PostgresProxy, RoundTrip
 from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.project import eventually
 
 pytestmark = [
-    pytest.mark.skipif(named("postgres") != "psycopg", reason="the broker needs psycopg"),
+    pytest.mark.skipif(driver_name("postgres") != "psycopg", reason="the broker needs psycopg"),
     pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True),
 ]
 

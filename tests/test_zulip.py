@@ -339,7 +339,7 @@ def test_the_processor_decides_what_its_time_limit_does(tmp_path, selection, que
     project.ok("publish", queue, "{}")
 
     def has_ended():
-        figures = project.look(queue)
+        figures = project.broker_figures(queue)
         return not (figures.ready or figures.in_hand or figures.delayed)
 
     worker = project.start("process_queue", selection.format(queue), "--worker_num=2")
@@ -349,6 +349,6 @@ def test_the_processor_decides_what_its_time_limit_does(tmp_path, selection, que
         worker.terminate()
         worker.communicate(timeout=TIMEOUT)
     assert (tmp_path / "notes").read_text().splitlines() == notes
-    assert project.look(queue).dead == dead
+    assert project.broker_figures(queue).dead == dead
     if queue == "batch":
         assert (tmp_path / "stopped").exists()

@@ -74,7 +74,7 @@ def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: P
     with shop.worker("--all", "-c", "2") as worker:
         shop.until(lambda: len(shop.records("started")) == 2)
         if not project.broker.startswith("amqp"):  # RabbitMQ may not raise the prefetch while tasks run
-            shop.until(lambda: project.look(queue).ready < 10)
+            shop.until(lambda: project.broker_figures(queue).ready < 10)
         worker.kill()
         worker.wait()
     (shop.folder / "open").touch()

@@ -226,7 +226,7 @@ def test_a_rate_limit_holds_up_no_other_task(local: Project) -> None:
     with shop.worker("--all", "-c", "2"):
         shop.until(lambda: shop.records("other") and shop.records("limited"))
     assert len(shop.records("limited")) == 1
-    assert local.look(f"celery.{shop.queue}").delayed == 4
+    assert local.broker_figures(f"celery.{shop.queue}").delayed == 4
 
 
 @pytest.mark.slow

@@ -121,7 +121,7 @@ def test_closed_streams_are_no_error(local: Project) -> None:
     """Some programs start others without them."""
     command = f"exec {sys.executable} -m postroom process_queue --all <&- >&- 2>&-"
     with subprocess.Popen(command, shell=True, cwd=local.folder, env=local.environment) as consumer:
-        eventually(lambda: local.look(local.invites).consumers)
+        eventually(lambda: local.broker_figures(local.invites).consumers)
         consumer.terminate()
     assert consumer.returncode == 0
 

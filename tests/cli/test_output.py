@@ -29,7 +29,7 @@ def test_peek_and_dead_show_escape(local: Project) -> None:
     for shown in (local.on_terminal("peek", local.invites), local.on_terminal("peek", local.invites, "--json")):
         assert shown.status == 0
         _has_no_controls(shown.out)
-    local.consume_until(lambda: local.look(local.invites).dead == 1)
+    local.consume_until(lambda: local.broker_figures(local.invites).dead == 1)
     shown = local.on_terminal("dead", "show", local.invites, "mine")
     assert "no team \\x1b[31m13" in shown.out
     _has_no_controls(shown.out)
@@ -70,7 +70,7 @@ def test_no_text_forges_a_record_or_reaches_the_terminal_through_any_command(loc
                 broker.publish(queue, [message], 0.0, TIMEOUT)
     finally:
         broker.close()
-    consumed = local.consume_until(lambda: local.look("quoting").dead == 1, "--queue", "quoting", "--each")
+    consumed = local.consume_until(lambda: local.broker_figures("quoting").dead == 1, "--queue", "quoting", "--each")
     assert all(said in consumed.err for said in ("got needle", "dropped: needle", "ValueError: needle"))
     outputs = {"process_queue": consumed.out + consumed.err}
     for words in (

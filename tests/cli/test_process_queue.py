@@ -18,7 +18,7 @@ def test_process_queue_consumes_until_sigterm(project: Project, options: tuple[s
     project.ok("publish", project.invites, stdin=GOOD * 20 + BAD)
     # The last event is buried after the others are done. An empty queue would not show that: a consumer that is
     # stopped gives back the events it has not started.
-    result = project.consume_until(lambda: project.look(project.invites).dead == 1, *options)
+    result = project.consume_until(lambda: project.broker_figures(project.invites).dead == 1, *options)
     assert result.status == 0, result
     assert project.figures(project.invites)["ready"] == 0
     assert result.out == ""  # a line an event is for terminals
@@ -27,7 +27,7 @@ def test_process_queue_consumes_until_sigterm(project: Project, options: tuple[s
 @pytest.mark.medium
 def test_a_buried_event_is_a_line_on_stderr(local: Project) -> None:
     event_id = local.ok("publish", local.invites, '{"email":"x","team":13}').strip()
-    result = local.consume_until(lambda: local.look(local.invites).dead == 1)
+    result = local.consume_until(lambda: local.broker_figures(local.invites).dead == 1)
     line = next(line for line in result.err.splitlines() if " error " in line)
     assert re.match(rf"\d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d error {local.invites} {event_id} is a dead letter: ", line)
     assert "\x1b" not in result.err
@@ -38,7 +38,7 @@ def test_a_buried_event_is_a_line_on_stderr(local: Project) -> None:
 def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
     process = local.start("process_queue", "--all")
     try:
-        eventually(lambda: local.look(local.invites).consumers == 1, process)
+        eventually(lambda: local.broker_figures(local.invites).consumers == 1, process)
         process.send_signal(signal.SIGINT)
         _, err = process.communicate(timeout=TIMEOUT)
     finally:

@@ -103,7 +103,7 @@ def test_failed_events_run_now_after_the_fix(local: Project) -> None:
     local.retry_after_an_hour()
     local.ok("publish", local.invites, "--event-id", "planned", "--delay", "3600", TEAM_7)
     local.ok("publish", local.invites, stdin=f"{TEAM_13}\n" * 3)
-    local.consume_until(lambda: local.look(local.invites).delayed == 4)
+    local.consume_until(lambda: local.broker_figures(local.invites).delayed == 4)
     shown = local.ok("peek", local.invites, "--delayed")
     assert re.search(r" 2  ValueError: no team \S*13 +\{.*13\}", shown)
     assert re.search(r"planned .* 1  \S  ", shown)
@@ -111,10 +111,10 @@ def test_failed_events_run_now_after_the_fix(local: Project) -> None:
     assert local.ok("retry", local.invites, "--all") == f"3 jobs of {local.invites} are due\n"
     workers = local.folder / "shop" / "workers.py"
     workers.write_text(workers.read_text().replace("== 13", "== 0"))
-    local.consume_until(lambda: local.look(local.invites).delayed == 1 and local.empty(local.invites))
+    local.consume_until(lambda: local.broker_figures(local.invites).delayed == 1 and local.empty(local.invites))
     assert local.ok("retry", local.invites, "plan") == "planned is due\n"
     assert "is neither retrying nor scheduled" in local.command("retry", local.invites, "planned").err
-    assert local.look(local.invites).ready == 1
+    assert local.broker_figures(local.invites).ready == 1
     assert local.command("retry", local.invites).status == 2
 
 
@@ -135,7 +135,7 @@ def test_the_retry_of_a_celery_task_runs_now_but_a_countdown_stays(local: Projec
     broker.publish(local.invites, sent, 3600, 30)
     broker.close()
     assert f"2 jobs of {local.invites}" in local.ok(*command, local.invites)
-    assert local.look(local.invites).ready == 2
+    assert local.broker_figures(local.invites).ready == 2
 
 
 @pytest.mark.medium

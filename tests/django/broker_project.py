@@ -11,13 +11,15 @@ import pytest
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from testbed.database import Database
-from testbed.drivers import named
+from testbed.drivers import driver_name
 from testbed.postgres import Postgres
 from tests.django.outbox_scripts import HEAD
 from tests.django.sites import Site
 
 pytestmark = [
-    pytest.mark.skipif(named("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"),
+    pytest.mark.skipif(
+        driver_name("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"
+    ),
     pytest.mark.postgres,
     pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True),
 ]

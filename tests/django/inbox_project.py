@@ -76,7 +76,7 @@ class Shop(Site):
         all_figures = [self.broker.figures(queue) for queue in queues]
         return not any(figures.ready or figures.in_hand or figures.delayed for figures in all_figures)
 
-    def done(self, *queues: str) -> None:
+    def wait_until_empty(self, *queues: str) -> None:
         """Waits until the queues are empty."""
         eventually(lambda: self.empty(*queues), self.log)
 
@@ -84,11 +84,11 @@ class Shop(Site):
         """Returns the count of ledger entries for each number."""
         return _count_entries(self.database.connect())
 
-    def entries_abroad(self) -> dict[int, int]:
+    def entries_in_other_database(self) -> dict[int, int]:
         """Returns the count of ledger entries for each number in the database ``other``."""
         return _count_entries(sqlite3.connect(self.data / "other.db", timeout=20))
 
-    def recorded_long_ago(self, *events: str) -> None:
+    def insert_expired_rows(self, *events: str) -> None:
         """Inserts expired rows with these event ids into the inbox."""
         with contextlib.closing(self.database.connect()) as connection:
             for event_id in events:
@@ -97,7 +97,7 @@ class Shop(Site):
                 )
             connection.commit()
 
-    def remembered(self, queue: str) -> list[str]:
+    def inbox_ids(self, queue: str) -> list[str]:
         """Returns the ids of the queue's finished events in the inbox."""
         with contextlib.closing(self.database.connect()) as connection:
             cursor = connection.cursor()

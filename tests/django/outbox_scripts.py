@@ -9,4 +9,4 @@ from postroom import queue_json_publish, queue_json_publish_many
 def invite(email, **options):
     return queue_json_publish("invites", {"email": email}, **options)
 """
-AWAY = {"POSTROOM_BROKER": "amqp://127.0.0.1:1/", "POSTROOM_PUBLISH_TIMEOUT": "0.3"}
+BROKER_DOWN = {"POSTROOM_BROKER": "amqp://127.0.0.1:1/", "POSTROOM_PUBLISH_TIMEOUT": "0.3"}

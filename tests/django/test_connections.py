@@ -11,7 +11,7 @@ import pytest
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.database import Database
-from testbed.drivers import named
+from testbed.drivers import driver_name
 from testbed.waiting import TIMEOUT, eventually
 from tests import long_runs
 from tests.django.database_project import project
@@ -59,7 +59,7 @@ def draw(seed: int, count: int) -> dict[int, dict[str, Any]]:
 def test_no_event_finds_what_another_has_left(
     tmp_path: Path, database: Database, keeps: dict[str, Any], seed: int, count: int
 ) -> None:
-    if "OPTIONS" in keeps and named("postgres") != "psycopg":
+    if "OPTIONS" in keeps and driver_name("postgres") != "psycopg":
         pytest.skip("Django's pool needs psycopg 3")
     site = project(tmp_path, {**database.django, "ENGINE": "django_tenants.postgresql_backend", **keeps}, SETTINGS)
     site.manage("migrate", "postroom", "-v0")

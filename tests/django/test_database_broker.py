@@ -15,7 +15,7 @@ from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres
 from testbed.waiting import eventually
 from tests.django.broker_project import Shop, migrated_database, pytestmark, shop
-from tests.django.outbox_scripts import AWAY, HEAD
+from tests.django.outbox_scripts import BROKER_DOWN, HEAD
 from tests.django.sites import PROJECT
 
 __all__ = ["migrated_database", "pytestmark", "shop"]
@@ -125,7 +125,7 @@ print(heard(60))
 
 @pytest.mark.slow
 def test_what_an_earlier_broker_has_not_got_goes_first(shop: Shop) -> None:
-    shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **AWAY)
+    shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **BROKER_DOWN)
     assert shop.in_outbox() == 3
     shop.runs("with transaction.atomic():\n    invite('3@x')\nwith transaction.atomic():\n    invite('4@x')")
     eventually(lambda: len(shop.invited()) == 5)
@@ -139,7 +139,7 @@ def test_order_is_kept_if_the_first_publish_has_a_role_with_few_privileges(
     shop: Shop, database: Database, postgres_server: Postgres
 ) -> None:
     name = str(database.django["NAME"])
-    shop.runs("with transaction.atomic():\n    invite('0@x')", **AWAY)
+    shop.runs("with transaction.atomic():\n    invite('0@x')", **BROKER_DOWN)
     postgres_server.execute(f'CREATE ROLE "{name}"; GRANT INSERT ON postroom_outbox TO "{name}"', name)
     shop.runs(
         f"""
@@ -160,7 +160,7 @@ for number, role in enumerate(["NONE", '"{name}"'] * 3, 1):
 @pytest.mark.parametrize("flags", [(), ("--in-process",)], ids=["executors", "in process"])
 def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str, ...]) -> None:
     """Nobody publishes again, and no relay runs."""
-    shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **AWAY)
+    shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **BROKER_DOWN)
     manage = str(PROJECT / "manage.py")
     assert "outbox default: 3 jobs waiting" in (doctor := shop.python(manage, "postroom", "doctor").stdout)
     assert "to fix it: manage.py postroom worker: workers empty it" in doctor

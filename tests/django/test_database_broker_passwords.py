@@ -10,14 +10,16 @@ import pytest
 
 from postroom.brokers.connect import connect
 from postroom.errors import BrokerError
-from testbed.drivers import named
+from testbed.drivers import driver_name
 from testbed.postgres import OWNER, Postgres
 from testbed.waiting import eventually
 from tests.django.broker_project import Shop
 from tests.django.sites import PROJECT
 
 pytestmark = [
-    pytest.mark.skipif(named("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"),
+    pytest.mark.skipif(
+        driver_name("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"
+    ),
     pytest.mark.postgres,
     pytest.mark.usefixtures("postgres_installed"),
 ]

@@ -16,7 +16,7 @@ def test_a_killed_flow_has_each_effect_once(shop: Shop) -> None:
     shop.broker.publish("orders", [_message(json.dumps(order))], 0, 10)
     shop.consumer("orders", "orders.steps").wait(60)
     shop.consumer("orders", "orders.steps")
-    shop.done("orders", "orders.steps")
+    shop.wait_until_empty("orders", "orders.steps")
     assert shop.entries() == {1: 1, 2: 1, 3: 1, 6: 1}
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from testbed.database import Database
-from testbed.drivers import named
+from testbed.drivers import driver_name
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres
 from testbed.waiting import eventually
@@ -187,7 +187,7 @@ print(len(pids))
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pool"])
 def test_close_all_leaves_no_socket(tmp_path: Path, database: Database, options: dict[str, object]) -> None:
-    if options and named("postgres") != "psycopg":
+    if options and driver_name("postgres") != "psycopg":
         pytest.skip("Django's pool needs psycopg 3")
     script = """
 from testbed.descriptors import open_files

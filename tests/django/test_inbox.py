@@ -19,7 +19,7 @@ __all__ = ["migrated_ledger", "shop", "unmigrated"]
 @on("sqlite", "postgres", "mariadb")
 def test_each_event_has_one_effect_whatever_interrupts_it(shop: Shop) -> None:
     shop.migrate("other")
-    shop.recorded_long_ago("a", "b")
+    shop.insert_expired_rows("a", "b")
     twice = [("A-1", 1, "ok"), ("a-1", 2, "ok"), ("á-1", 3, "ok"), ("A-2", 4, "retry"), ("A-3", 5, "fail")]
     shop.publish("deposits", *twice, ("A-4", 6, "bury"), ("A-6", 8, "swallow"), *twice)
     shop.publish("hurried", ("A-1", 7, "late"))
@@ -30,13 +30,13 @@ def test_each_event_has_one_effect_whatever_interrupts_it(shop: Shop) -> None:
     # The duplicate waits until the first run's time limit has rolled it back, so it needs a longer limit itself.
     eventually(lambda: shop.runs()["late 7"], shop.log)
     shop.publish("hurried", ("A-1", 7, "late"), timeout=TIMEOUT)
-    shop.done("deposits", "hurried", "statements", "abroad")
+    shop.wait_until_empty("deposits", "hurried", "statements", "abroad")
     shop.manage("postroom", "dead", "requeue", "deposits", "A-4")
-    shop.done("deposits")
-    eventually(lambda: shop.remembered("long ago") == [])
+    shop.wait_until_empty("deposits")
+    eventually(lambda: shop.inbox_ids("long ago") == [])
     shop.stop()
     assert shop.entries() == dict.fromkeys([1, 2, 3, 4, 5, 6, 7, *range(21, 30), *range(31, 36)], 1)
-    assert shop.entries_abroad() == {11: 1, 12: 1}
+    assert shop.entries_in_other_database() == {11: 1, 12: 1}
     runs = shop.runs()
     assert [runs["ok 1"], runs["ok 2"], runs["ok 3"], runs["ok 11"], runs["late 7"]] == [1, 1, 1, 1, 2]
     assert [shop.broker.figures(queue).dead for queue in ("deposits", "statements")] == [1, 1]
@@ -58,7 +58,7 @@ def test_an_event_that_waits_is_cancelled(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "ok"), ("B", 2, "ok"))
     assert cancel("A") == "True"
     shop.consumer("deposits")
-    shop.done("deposits")
+    shop.wait_until_empty("deposits")
     assert shop.entries() == {2: 1}
     assert cancel("B") == "False"
 
@@ -85,7 +85,7 @@ def test_a_kill_between_commit_and_acknowledgement_repeats_no_effect(shop: Shop)
     assert shop.runs()["die 1"] == 1
     shop.publish("deposits", ("B", 2, "ok"))
     shop.consumer("deposits")
-    shop.done("deposits")
+    shop.wait_until_empty("deposits")
     assert (shop.entries(), shop.runs()) == ({1: 1, 2: 1}, Counter(["die 1", "ok 2"]))
 
 
@@ -95,8 +95,8 @@ def test_a_kill_after_the_handlers_own_commit_runs_it_again(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "commit and die"))
     assert shop.consumer("deposits").wait(TIMEOUT) < 0
     shop.consumer("deposits")
-    shop.done("deposits")
-    assert (shop.runs()["commit and die 1"], shop.remembered("deposits")) == (2, ["A"])
+    shop.wait_until_empty("deposits")
+    assert (shop.runs()["commit and die 1"], shop.inbox_ids("deposits")) == (2, ["A"])
 
 
 @pytest.mark.slow
@@ -107,12 +107,12 @@ def test_without_the_table_it_waits_and_says_what_to_do(unmigrated: Shop) -> Non
     shop.publish("statements", ("A", 1, "ok"))
     shop.publish("abroad", ("B", 2, "ok"))
     consumer = shop.consumer("statements", "abroad")  # of one executor
-    shop.done("abroad")
-    assert shop.entries_abroad() == {2: 1}
+    shop.wait_until_empty("abroad")
+    assert shop.entries_in_other_database() == {2: 1}
     eventually(lambda: "run manage.py migrate --database default" in shop.log())
     assert "abroad cannot start" not in shop.log()
     shop.migrate()
-    shop.done("statements")
+    shop.wait_until_empty("statements")
     assert consumer.poll() is None
     assert shop.entries() == {1: 1}
 
@@ -134,7 +134,7 @@ def test_a_foreign_event_without_an_id_gets_one_before_it_runs(shop: Shop, rabbi
             channel.basic_publish("postroom", "deposits", b'{"number": 2}')
     shop.consumer("deposits")
     eventually(lambda: shop.entries() == {1: 1, 2: 2}, lambda: f"{shop.entries()}\n{shop.log()}")
-    shop.done("deposits")
+    shop.wait_until_empty("deposits")
     shop.stop()
     assert shop.broker.figures("deposits").ready == 0
     assert (shop.entries(), shop.runs()) == ({1: 1, 2: 2}, Counter(["die 1", "ok 2", "ok 2"]))

@@ -12,7 +12,7 @@ import pytest
 
 from testbed.rabbit import free_ports
 from testbed.waiting import TIMEOUT, eventually
-from tests.cli.supervise.supervised_processes import all_gone
+from tests.cli.supervise.supervised_processes import wait_for_exit
 from tests.django.sites import PROJECT, Site
 
 SETTINGS = """
@@ -70,7 +70,7 @@ def test_runserver_reloads_views_and_templates_and_stops_with_the_rest(tmp_path:
         eventually(lambda: shows(url, "new view, new template", urls))
         server_and_reloader = [int(pid) for pid in httpx.get(f"{url}processes", timeout=TIMEOUT).text.split()]
 
-    assert all_gone(server_and_reloader)
+    assert wait_for_exit(server_and_reloader)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port))
     assert "is started again" not in (tmp_path / "log").read_text()

@@ -18,7 +18,7 @@ from testbed.database import Database
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.containers import in_container
-from tests.django.outbox_scripts import AWAY, HEAD
+from tests.django.outbox_scripts import BROKER_DOWN, HEAD
 from tests.django.sites import PROJECT, Site
 
 on_postgres = pytest.mark.parametrize(
@@ -205,7 +205,7 @@ with transaction.atomic():
     invite("no@x")
     os.kill(os.getpid(), signal.SIGKILL)
 """
-    result = shop.python("-c", HEAD + script, env=AWAY)
+    result = shop.python("-c", HEAD + script, env=BROKER_DOWN)
     assert result.returncode == -signal.SIGKILL, result.stderr
     assert shop.invited() == []
     shop.relays_until(5)
@@ -215,7 +215,7 @@ with transaction.atomic():
 @pytest.mark.slow
 @on_sqlite
 def test_a_process_that_ends_leaves_the_rest_to_a_relay(shop: Shop) -> None:
-    shop.runs("with transaction.atomic():\n    invite('a@x')", **AWAY)
+    shop.runs("with transaction.atomic():\n    invite('a@x')", **BROKER_DOWN)
     assert shop.invited() == []
     shop.relays_until(1)
 
@@ -369,7 +369,9 @@ def test_a_migration_that_enqueues_too_early_is_told_its_dependency(tmp_path: Pa
 @pytest.mark.slow
 @on_postgres
 def test_other_relays_take_over_from_a_killed_one(shop: Shop) -> None:
-    shop.runs("with transaction.atomic():\n    queue_json_publish_many('invites', [{'email': 'a@x'}] * 5000)", **AWAY)
+    shop.runs(
+        "with transaction.atomic():\n    queue_json_publish_many('invites', [{'email': 'a@x'}] * 5000)", **BROKER_DOWN
+    )
     relays = [
         subprocess.Popen([sys.executable, *RELAY], cwd=shop.data, env=shop.env, stderr=subprocess.DEVNULL)
         for _ in range(2)
@@ -430,7 +432,7 @@ for act in lambda: invite("second"), lambda: cancel_event("invites", event):
     except BrokerError as error:
         print(error)
 """,
-        **AWAY,
+        **BROKER_DOWN,
     )
     published, cancelled = output.splitlines()
     assert "would overtake others that wait in the outbox" in published

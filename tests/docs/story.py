@@ -70,7 +70,7 @@ class Story:
         self._snippets: list[str] = []
         self._background: list[Background] = []
 
-    def tell(self, blocks: list[Block]) -> None:
+    def run(self, blocks: list[Block]) -> None:
         """Runs the blocks in order. A failure names the line of its block."""
         try:
             for block in blocks:
@@ -147,7 +147,7 @@ class Story:
                 text=True,
                 timeout=TIMEOUT,
             )
-            is_match = not expected or re.fullmatch(pattern(expected), told(result.stdout)) is not None
+            is_match = not expected or re.fullmatch(pattern(expected), strip_output(result.stdout)) is not None
             if is_match or not command.startswith(_READ_ONLY_COMMANDS) or time.monotonic() > deadline:
                 break
             time.sleep(0.1)
@@ -223,7 +223,7 @@ class Background:
     def _await(self, regex: re.Pattern[str], text: str) -> None:
         deadline = time.monotonic() + TIMEOUT
         with self._output_changed:
-            while (match := regex.search(told(self._output), self._offset)) is None:
+            while (match := regex.search(strip_output(self._output), self._offset)) is None:
                 remaining_seconds = deadline - time.monotonic()
                 assert remaining_seconds > 0, f"it printed\n{self._output[self._offset :]}\nand not\n{text}"
                 self._output_changed.wait(min(remaining_seconds, 1.0))
@@ -243,7 +243,7 @@ class Background:
                 self._output_changed.notify_all()
 
 
-def told(output: str) -> str:
+def strip_output(output: str) -> str:
     """Returns the output without trailing spaces and without surrounding blank lines."""
     return re.sub(r"[ \t]+$", "", output, flags=re.MULTILINE).strip("\n")
 
@@ -255,7 +255,7 @@ def pattern(expected: str) -> str:
     durations and the folder of the broker's file may differ, so that a page can show real output.
     """
     lines, any_lines = [], r"(?:.*\n)*?.*"
-    for line in _VARYING_OUTPUT.sub("…", told(expected)).splitlines():
+    for line in _VARYING_OUTPUT.sub("…", strip_output(expected)).splitlines():
         if line.strip() == "…":
             lines.append(any_lines)
         else:

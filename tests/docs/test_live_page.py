@@ -16,7 +16,7 @@ from .story import Story
 
 
 def test_two_browsers_see_the_same_guest_book(tmp_path: Path, browser: Browser) -> None:
-    Story(tmp_path).tell(steps(ROOT / "docs" / "how-to" / "live-pages.md"))
+    Story(tmp_path).run(steps(ROOT / "docs" / "how-to" / "live-pages.md"))
     web, live = free_ports(2)
     with (tmp_path / "settings.log").open("w") as log:
         settings = tmp_path / "site_" / "settings.py"

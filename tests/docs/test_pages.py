@@ -52,7 +52,7 @@ def checks(page: Path) -> list[Block]:
 def django_project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The new project of the Django guide, which many pages begin with."""
     folder = tmp_path_factory.mktemp("project")
-    Story(folder).tell(django_project_steps())
+    Story(folder).run(django_project_steps())
     return folder
 
 
@@ -64,14 +64,14 @@ def test_what_the_page_shows_works(page: Path, tmp_path: Path, request: pytest.F
         shutil.copytree(request.getfixturevalue("django_project"), tmp_path, dirs_exist_ok=True)
     for module in NOT_INSTALLED.get(page, ()):
         (tmp_path / f"{module}.py").write_text(f"raise ModuleNotFoundError(name={module!r})\n")
-    Story(tmp_path).tell([*blocks(page), *checks(page)])
+    Story(tmp_path).run([*blocks(page), *checks(page)])
 
 
 @pytest.mark.medium
 def test_the_example_of_the_primer_works(tmp_path: Path) -> None:
     example = steps(ROOT / "tools" / "primer.txt")
     assert [block.language for block in example if block.run] == ["python", "console"]
-    Story(tmp_path).tell(example)
+    Story(tmp_path).run(example)
 
 
 @pytest.mark.slow
@@ -82,7 +82,7 @@ def test_the_guide_to_djangos_tasks_runs(tmp_path: Path) -> None:
         changes = {"django.tasks": "django_tasks", 'processors.tasks"]': 'processors.tasks", "django_tasks"]'}
         for old, new in changes.items():
             blocks = [structs.replace(block, text=block.text.replace(old, new)) for block in blocks]
-    Story(tmp_path).tell(blocks)
+    Story(tmp_path).run(blocks)
 
 
 @pytest.mark.rabbitmq
@@ -92,13 +92,13 @@ def test_foreign_programs_publish_and_read(tmp_path: Path, rabbit_node: RabbitNo
     tools = f"--server 127.0.0.1 --port {rabbit_node.port} --authfile amqp.auth"
     # The page tells of pika's warning, and does not show it.
     story = Story(tmp_path, POSTROOM_BROKER=url, AMQP_URL=url, MQ=tools, PYTHONWARNINGS="ignore::DeprecationWarning")
-    story.tell(list(blocks(FOREIGN)))
+    story.run(list(blocks(FOREIGN)))
 
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_the_first_steps_run_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
-    Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).tell(list(blocks(RABBITMQ)))
+    Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).run(list(blocks(RABBITMQ)))
 
 
 @pytest.mark.slow
@@ -109,7 +109,7 @@ def test_the_examples_of_the_readme_run_on_rabbitmq(tmp_path: Path, rabbit_vhost
         structs.replace(block, text=block.text.replace(sqlite_url, "amqp://…"))
         for block in blocks(ROOT / "README.md")
     ]
-    Story(tmp_path, POSTROOM_BROKER=rabbit_vhost).tell(examples)
+    Story(tmp_path, POSTROOM_BROKER=rabbit_vhost).run(examples)
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_the_examples_of_the_readme_run_on_rabbitmq(tmp_path: Path, rabbit_vhost
 def test_the_guide_to_postgresql_runs(page: Path, tmp_path: Path, postgres_server: Postgres) -> None:
     server = {"PGHOST": "127.0.0.1", "PGPORT": str(postgres_server.port), "PGUSER": OWNER}
     try:
-        Story(tmp_path, **server).tell([*blocks(page), *checks(page)])
+        Story(tmp_path, **server).run([*blocks(page), *checks(page)])
     finally:
         postgres_server.drop("shop")
 

@@ -102,7 +102,7 @@ def _deliverer(page: Page, origin: str) -> Any:
 
 
 def test_a_browser_shows_notifications(tmp_path: Path, notified_browser: Browser) -> None:
-    Story(tmp_path).tell(steps(ROOT / "docs" / "how-to" / "push.md"))
+    Story(tmp_path).run(steps(ROOT / "docs" / "how-to" / "push.md"))
     folder = tmp_path / "services"
     folder.mkdir()
     with PushServices(folder) as services:

@@ -8,19 +8,23 @@ from .pages import Block
 from .story import Story, pattern
 
 
-def tell(folder: Path, *blocks: tuple[str, str]) -> None:
-    Story(folder).tell([Block(language, text, 1, run=True) for language, text in blocks])
+def run_blocks(folder: Path, *blocks: tuple[str, str]) -> None:
+    Story(folder).run([Block(language, text, 1, run=True) for language, text in blocks])
 
 
 def test_a_correct_page_passes(tmp_path: Path) -> None:
-    tell(tmp_path, ("python", "# hello.py\nprint('hello, world')\n"), ("console", "$ python hello.py\nhello, …\n"))
-    tell(tmp_path, ("python", "# hello.py, at its end\nprint('bye')\n"), ("console", "$ python hello.py\n…\nbye\n"))
+    run_blocks(
+        tmp_path, ("python", "# hello.py\nprint('hello, world')\n"), ("console", "$ python hello.py\nhello, …\n")
+    )
+    run_blocks(
+        tmp_path, ("python", "# hello.py, at its end\nprint('bye')\n"), ("console", "$ python hello.py\n…\nbye\n")
+    )
     assert "bye" in (tmp_path / "hello.py").read_text()
 
 
 def test_a_line_of_a_file_is_replaced(tmp_path: Path) -> None:
     (tmp_path / "shop.ini").write_text("url = old\nurls = other\n")
-    tell(tmp_path, ("ini", "# shop.ini, replace the existing line\nurl = new\n"))
+    run_blocks(tmp_path, ("ini", "# shop.ini, replace the existing line\nurl = new\n"))
     assert (tmp_path / "shop.ini").read_text() == "url = new\nurls = other\n"
 
 
@@ -36,12 +40,12 @@ def test_a_line_of_a_file_is_replaced(tmp_path: Path) -> None:
 )
 def test_a_wrong_page_fails(tmp_path: Path, language: str, text: str) -> None:
     with pytest.raises(AssertionError):
-        tell(tmp_path, (language, text))
+        run_blocks(tmp_path, (language, text))
 
 
 def test_process_queue_that_cannot_start_fails(tmp_path: Path) -> None:
     with pytest.raises(AssertionError):
-        tell(tmp_path, ("console", "$ postroom process_queue --all --app nothing_here\n^C\n"))
+        run_blocks(tmp_path, ("console", "$ postroom process_queue --all --app nothing_here\n^C\n"))
 
 
 def test_a_dash_of_dots_stands_for_anything_but_no_more() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from testbed.nagios import nagios_folder, shows
+from testbed.nagios import configure_nagios, wait_for_state
 from testbed.rabbit import RabbitNode
 from testbed.supervisord import Supervisord
 from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT, eventually
@@ -36,9 +36,9 @@ def test_a_processor_is_deployed_monitored_and_cleared(tmp_path: Path, rabbit_no
 
     with Supervisord("") as supervisord:
         eventually(lambda: "supervisord started" in supervisord.log(), supervisord.log)
-        story.tell(private_steps(tmp_path, supervisord.folder, rabbit_node.port))
+        story.run(private_steps(tmp_path, supervisord.folder, rabbit_node.port))
 
-        story.tell([Block("console", PUBLISH_AGAIN, line=0, run=True)])
+        story.run([Block("console", PUBLISH_AGAIN, line=0, run=True)])
         eventually(lambda: "welcome grace" in supervisord.log(), supervisord.log)
         assert re.findall(r"welcome (\w+)", supervisord.log()) == ["ada", "grace"]
 
@@ -80,10 +80,10 @@ def run_crontab(crontab: str) -> None:
 
 def assert_nagios_shows_ok(printed: str, folder: Path) -> None:
     with (folder / "output").open("w") as output:
-        process = subprocess.Popen(["nagios4", nagios_folder(printed, folder)], stdout=output, stderr=output)
+        process = subprocess.Popen(["nagios4", configure_nagios(printed, folder)], stdout=output, stderr=output)
     try:
         for check in ("worker", "queues", "problems", "outbox"):
-            shows(folder, check, state=0)
+            wait_for_state(folder, check, state=0)
     finally:
         process.terminate()
         process.wait(TIMEOUT)

@@ -40,15 +40,15 @@ class Run:
             raise
 
     def _is_ready(self, until: str) -> bool:
-        return any(self.tmp.glob(f"{until}*")) if until else "Ctrl-C" in self.said()
+        return any(self.tmp.glob(f"{until}*")) if until else "Ctrl-C" in self.output()
 
-    def said(self) -> str:
+    def output(self) -> str:
         return self.log.read_text()
 
     @property
     def url(self) -> str:
-        match = re.search(r"The chat is at (\S+)", self.said())
-        assert match is not None, self.said()
+        match = re.search(r"The chat is at (\S+)", self.output())
+        assert match is not None, self.output()
         return match[1]
 
     def end(self) -> None:
@@ -60,7 +60,7 @@ class Run:
             except subprocess.TimeoutExpired:
                 self.process.kill()
                 self.process.wait()
-        print(self.said())
+        print(self.output())
 
     def files(self) -> list[Path]:
         """Returns its temporary files. The folder for sockets stays, because all programs of a user share it."""

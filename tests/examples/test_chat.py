@@ -97,7 +97,7 @@ def test_a_new_user_can_send_five_hundred_invitations(start: Callable[..., Run],
     started = run.processes()
     assert len(started) >= 5, started
     os.kill(run.process.pid, signal.SIGINT)
-    assert run.process.wait(TIMEOUT) == 0, run.said()
+    assert run.process.wait(TIMEOUT) == 0, run.output()
     assert run.processes() == {}
     assert run.files() == []
 
@@ -208,10 +208,10 @@ def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[...,
     browser = Browser(run.url)
     browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
     browser.post("/t/babbage/c/lunch/", text="@Grace, a moth?")
-    eventually(lambda: re.search("push_unread 01.* succeeded in ", run.said()))  # between her push and her mail
+    eventually(lambda: re.search("push_unread 01.* succeeded in ", run.output()))  # between her push and her mail
     for part in ("mail.catcher", "--each"):
         os.kill(next(pid for pid, command in run.processes().items() if part in command), signal.SIGKILL)
-    eventually(lambda: run.said().count("was killed by SIGKILL") == 2)
+    eventually(lambda: run.output().count("was killed by SIGKILL") == 2)
     browser.post("/t/babbage/invite/", addresses="guest@example.com")
     eventually(lambda: "guest@example.com" in browser.get("/mailbox/"))
     eventually(lambda: mails_to(browser, "grace@") == 1)
@@ -226,7 +226,7 @@ def test_the_chat_can_be_stopped_while_it_starts(start: Callable[..., Run]) -> N
     """SIGINT and SIGTERM have the same handler, and other tests send them."""
     run = start("--port", str(free_ports(1)[0]), until="chat-")
     run.process.send_signal(signal.SIGHUP)
-    assert run.process.wait(TIMEOUT) == 0, run.said()
+    assert run.process.wait(TIMEOUT) == 0, run.output()
     assert run.files() == []
 
 
@@ -236,5 +236,5 @@ def test_a_taken_port_is_reported(start: Callable[..., Run]) -> None:
         port = str(taken.getsockname()[1])
         run = start("--port", port)
         assert run.process.wait(TIMEOUT) == 1
-    assert run.said() == f"chat: port {port} is taken; name another with --port\n"
+    assert run.output() == f"chat: port {port} is taken; name another with --port\n"
     assert run.files() == []

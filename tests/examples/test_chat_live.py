@@ -199,7 +199,7 @@ def test_an_absent_user_gets_notifications_until_they_return(
         grace.clock.fast_forward("05:00")  # the chat is on her screen, and she is at lunch
         say(dana, "@grace?")
         expect(grace.get_by_text("@grace?")).to_be_visible()
-        eventually(lambda: services.received, run.said)
+        eventually(lambda: services.received, run.output)
         grace.evaluate(SHOW, services.received[0].content)  # what the browser does when it arrives
         assert grace.evaluate(SHOWN) == ["Dana Demo in #general"]
         grace.mouse.move(100, 100)

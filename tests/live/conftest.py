@@ -20,7 +20,7 @@ from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import TIMEOUT
 
 SECRET = "a secret of at least 32 characters"
-ELSEWHERE = "https://allowed.example.com"
+ALLOWED_ORIGIN = "https://allowed.example.com"
 
 
 def token(user: object = 7, *audiences: str, lifetime: float = 600, publish: Iterable[str] = ()) -> str:
@@ -53,7 +53,7 @@ class Server:
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
-        server = LiveServer(self.broker, SECRET, [ELSEWHERE])
+        server = LiveServer(self.broker, SECRET, [ALLOWED_ORIGIN])
         self._task = self._loop.create_task(server.run("127.0.0.1", self.port, self._ready.set))
         try:
             self._loop.run_until_complete(self._task)

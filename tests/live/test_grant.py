@@ -15,7 +15,7 @@ from postroom.live.grant import LEASE, MEDIA_TYPE, with_scope
 from testbed.rabbit import free_ports
 from testbed.waiting import TIMEOUT, eventually
 from tests.live.browser_waits import BLOCKED, until
-from tests.live.conftest import ELSEWHERE, SECRET, Server
+from tests.live.conftest import ALLOWED_ORIGIN, SECRET, Server
 from tests.live.served_pages import CONNECTED, RECORD, ROOT, receives, serving
 
 
@@ -106,7 +106,7 @@ def test_a_pages_token_needs_the_cookie_of_its_login(ada: Visitor) -> None:
 
 
 def test_only_an_allowed_page_on_another_host_gets_a_token_that_needs_no_cookie(ada: Visitor) -> None:
-    for origin, status in ((ELSEWHERE, 200), ("https://other.example.com", 401)):
+    for origin, status in ((ALLOWED_ORIGIN, 200), ("https://other.example.com", 401)):
         headers = {"Accept": MEDIA_TYPE, "Authorization": f"Bearer {ada.name}", "Origin": origin}
         token = httpx.get(f"{ada.site.url}bearer", headers=headers, timeout=TIMEOUT).json()["token"]
         assert httpx.get(ada.site.live.url, headers={"Postroom-Token": token}, timeout=TIMEOUT).status_code == status

@@ -20,7 +20,7 @@ from postroom.live.token import issue
 from testbed.live_client import LiveClient, Reload, Transport, Unauthorized
 from testbed.waiting import TIMEOUT, eventually
 from tests.live.client_reads import TRANSPORTS, position, take
-from tests.live.conftest import ELSEWHERE, SECRET, Server, on_sqlite, token
+from tests.live.conftest import ALLOWED_ORIGIN, SECRET, Server, on_sqlite, token
 from tests.live.http_status import status
 
 Start = Callable[..., Server]
@@ -295,7 +295,7 @@ def test_a_proxy_password_is_not_taken_for_a_token(start: Start) -> None:
     asyncio.run(ask())
 
 
-@pytest.mark.parametrize("origin", [ELSEWHERE, "http://127.0.0.1:8000"])
+@pytest.mark.parametrize("origin", [ALLOWED_ORIGIN, "http://127.0.0.1:8000"])
 @on_sqlite
 def test_pages_of_the_same_host_and_of_allowed_sites_may_connect(start: Start, origin: str) -> None:
     server = start()

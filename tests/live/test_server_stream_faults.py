@@ -168,13 +168,9 @@ async def _kill_leader(cluster: RabbitCluster, servers: list[Server]) -> None:
     sending = asyncio.create_task(send())
     await until(lambda: all(page.events for page in pages))
     first = [page.events[0] for page in pages]
-    leader = await asyncio.to_thread(
-        cluster.nodes[0].evaluate,
-        f'begin {{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, <<"{EVENTS}">>)),'
-        " node(amqqueue:get_pid(Q)) end",
-    )
-    (node,) = [node for node in cluster.nodes if node.name.partition("@")[0] in leader]
-    await asyncio.to_thread(node.kill)
+    leader = await asyncio.to_thread(cluster.leader_of, EVENTS)
+    assert leader is not None
+    await asyncio.to_thread(leader.kill)
     before = sent
     await until(lambda: sent > before + 50)
     sending.cancel()

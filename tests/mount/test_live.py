@@ -70,7 +70,7 @@ def test_under_gevent_all_but_the_server_works(stage: Stage) -> None:
         assert root.get("/live/").status_code == 500
     assert stage.stop(site.process) == 0
     assert "cannot run beside gevent: run postroom live" in stage.log(site.process)
-    stage.meant_to_stumble(site.process)
+    stage.ignore_log(site.process)
 
 
 @pytest.mark.medium

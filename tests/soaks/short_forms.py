@@ -44,7 +44,7 @@ ONLY_BY_HAND = ("celery", "wagtail")
 """These download another project."""
 
 
-def holds(case, broker=None, **options):
+def assert_soak_passes(case, broker=None, **options):
     """Runs a soak's short form and asserts that it passes. ``broker`` applies to the soaks that offer a choice."""
     if case in (*ON_EACH_BROKER, *ON_SERVERS):
         options["broker"] = broker

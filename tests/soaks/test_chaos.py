@@ -40,7 +40,7 @@ def parts_of(plan):
     return drawn | {name for name, is_drawn in features.items() if is_drawn}
 
 
-def holds(broker, seed, parts):
+def assert_soak_passes(broker, seed, parts):
     """``parts``: the workloads, options and faults for which the seed was chosen."""
     plan = plan_of(seed, broker)
     assert parts_of(plan) >= set(parts.split()), "the generator has changed: choose a seed that draws these"
@@ -66,7 +66,7 @@ def holds(broker, seed, parts):
     ][: size(2, 3)],
 )
 def test_the_contract_holds_in_a_round_on_sqlite(seed, parts):
-    holds("sqlite", seed, parts)
+    assert_soak_passes("sqlite", seed, parts)
 
 
 @pytest.mark.slow
@@ -81,13 +81,15 @@ def test_the_contract_holds_in_a_round_on_sqlite(seed, parts):
     ][: size(3, 4)],
 )
 def test_the_contract_holds_in_a_round_on_postgresql(postgres_installed, seed, parts):
-    holds("postgresql", seed, parts)
+    assert_soak_passes("postgresql", seed, parts)
 
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_the_contract_holds_in_a_round_on_rabbitmq(rabbit_installed):
-    holds("rabbitmq", 11470, "backlog limited once flows one_thread cut_connections kill_consumer kill_executor")
+    assert_soak_passes(
+        "rabbitmq", 11470, "backlog limited once flows one_thread cut_connections kill_consumer kill_executor"
+    )
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from postroom.core.queues.option_table import OPTIONS
 from soaks.deploy_options.checker import broken_promises
 from soaks.deploy_options.plan import Attempt, jobs_of
 from testbed.option_examples import EXAMPLES, OTHER_EXAMPLES
-from tests.soaks.short_forms import holds
+from tests.soaks.short_forms import assert_soak_passes
 
 
 def test_each_option_is_added_changed_rolled_back_and_removed():
@@ -40,4 +40,4 @@ def test_the_checker_finds_a_broken_order_or_limit(options, right_starts, wrong_
 
 @pytest.mark.slow
 def test_a_reload_takes_each_change_of_each_option():
-    holds("deploy", "sqlite", row="options")
+    assert_soak_passes("deploy", "sqlite", row="options")

@@ -9,7 +9,7 @@ from tests.soaks import short_forms
 @pytest.mark.slow
 @pytest.mark.parametrize("case", short_forms.ON_SQLITE)
 def test_the_short_form_holds(case):
-    short_forms.holds(case, "sqlite")
+    short_forms.assert_soak_passes(case, "sqlite")
 
 
 def test_no_soak_is_forgotten():

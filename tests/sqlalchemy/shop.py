@@ -70,7 +70,7 @@ class Shop:
 
 
 @contextmanager
-def opened(database: Database, folder: Path) -> Iterator[Shop]:
+def open_shop(database: Database, folder: Path) -> Iterator[Shop]:
     """Yields a ``Shop`` with a runtime of its own, and closes its connections afterwards."""
     previous_runtime = runtime.swap(runtime.current().copy())
     shop = Shop(database, folder)

@@ -16,12 +16,12 @@ from postroom.errors import SettingsError
 from postroom.operate.events.outbox import read_outboxes
 from postroom.sqlalchemy import bind
 from testbed.database import Database
-from tests.sqlalchemy.shop import Order, Shop, on_postgres, on_sqlite, opened
+from tests.sqlalchemy.shop import Order, Shop, on_postgres, on_sqlite, open_shop
 
 
 @pytest.fixture
 def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
-    with opened(database, tmp_path) as its:
+    with open_shop(database, tmp_path) as its:
         yield its
 
 

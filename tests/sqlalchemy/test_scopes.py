@@ -34,12 +34,12 @@ from postroom.live import asend_event, send_event
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from testbed.waiting import TIMEOUT
-from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, on_sqlite, opened
+from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, on_sqlite, open_shop
 
 
 @pytest.fixture
 def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
-    with opened(database, tmp_path) as its:
+    with open_shop(database, tmp_path) as its:
         yield its
 
 

@@ -26,12 +26,12 @@ from postroom.errors import PostroomError
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from testbed.waiting import TIMEOUT, eventually
-from tests.sqlalchemy.shop import Base, Order, Shop, on_both, on_postgres, on_sqlite, opened
+from tests.sqlalchemy.shop import Base, Order, Shop, on_both, on_postgres, on_sqlite, open_shop
 
 
 @pytest.fixture
 def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
-    with opened(database, tmp_path) as its:
+    with open_shop(database, tmp_path) as its:
         yield its
 
 

@@ -34,7 +34,10 @@ RARE_REQUESTS = [2054, 10_743, 11_551, 11_583, 11_775, 30_034]
 @pytest.fixture
 def observer(database: Database, outbox: bool, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Observer]:
     server = request.getfixturevalue("postgres_server") if database.kind == "postgres" else None
-    with shop.opened(database, tmp_path) as its, closing(Observer(its, database.connect, server, outbox)) as observer:
+    with (
+        shop.open_shop(database, tmp_path) as its,
+        closing(Observer(its, database.connect, server, outbox)) as observer,
+    ):
         yield observer
 
 

@@ -14,14 +14,14 @@ from sqlalchemy.orm import Session
 
 from postroom.sqlalchemy import bind
 from testbed.database import Database
-from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, opened
+from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, open_shop
 
 WRITABLE_CTE = "WITH gone AS (DELETE FROM orders RETURNING number) SELECT * FROM gone"
 
 
 @pytest.fixture
 def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
-    with opened(database, tmp_path) as its:
+    with open_shop(database, tmp_path) as its:
         bind(its.engine)
         with Session(its.engine) as session, session.begin():
             session.add(Order(number=100, email="ada"))

@@ -68,7 +68,7 @@ class Model:
             assert not self._ahead_of(event), "delivered before an older one"
         if event.crashes:
             assert delivery.returns >= 1, "a return was not counted"
-        elif not event.given_back or self._site.can.keeps_positions:
+        elif not event.given_back or self._site.capabilities.keeps_positions:
             assert delivery.returns <= event.unseen_returns, "counted without a return"
         event.state, event.delayed = IN_HAND, False
 
@@ -94,7 +94,7 @@ class Model:
 
         ``room`` is the part of the prefetch that the consumer's deliveries have left unused. An event was in flight
         only if it was due, and if the events ahead of it did not fill that room."""
-        if self._site.can.keeps_positions:
+        if self._site.capabilities.keeps_positions:
             return
         for event in self._in_state(WAITING):
             if event.due <= now and len(self._ahead_of(event)) < room:
@@ -124,7 +124,7 @@ class Model:
             positions.append(event.position)
         known_positions = [position for position in positions if position is not None]
         assert known_positions == sorted(known_positions), "peek shows them in another order"
-        if not self._site.can.shows_events:
+        if not self._site.capabilities.shows_events:
             # RabbitMQ peeks by taking events and giving them back, which counts as a return and may reorder them.
             for event in self._in_state(WAITING):
                 if event.given_back:
@@ -156,7 +156,7 @@ class Model:
         """Returns the number of waiting events that had no delay, or have been delivered since their delay."""
         return sum(not event.delayed for event in self._in_state(WAITING))
 
-    def check_all_met(self) -> None:
+    def assert_none_lost(self) -> None:
         lost_ids = [event_id for event_id, event in self._events.items() if event.state == WAITING]
         assert not lost_ids, f"lost: {lost_ids}"
 
@@ -175,7 +175,7 @@ class Model:
 
     def _requeue(self, event: Event) -> None:
         event.state = WAITING
-        if not self._site.can.keeps_positions:
+        if not self._site.capabilities.keeps_positions:
             event.position = None
 
     def _next_position(self) -> int:

@@ -32,15 +32,15 @@ C = TypeVar("C", bound=_Closable)
 class Site:
     """A broker under test, which opens clients and consumers and closes them after each test.
 
-    ``back_within`` is the number of seconds within which the events of a crashed consumer are redelivered.
+    ``redelivery_timeout`` is the number of seconds within which the events of a crashed consumer are redelivered.
     """
 
     name: str
     url: str
-    back_within = 1.0
+    redelivery_timeout = 1.0
     unreachable: str | None = None
     """A URL for this kind of broker to which connecting fails."""
-    names_unreachable = ""
+    unreachable_location = ""
     """The text that the error for that URL must contain."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Site:
         return connect(self.url).other_processes
 
     @property
-    def can(self) -> Broker:
+    def capabilities(self) -> Broker:
         """An unconnected broker of this kind, which states its abilities."""
         return connect(self.url)
 
@@ -66,7 +66,7 @@ class Site:
     def consumer(self, broker: Broker | None = None) -> Consumer:
         return self._close_later(Consumer(broker or self.broker()))
 
-    def mortal(self) -> Consumer | RemoteConsumer:
+    def killable_consumer(self) -> Consumer | RemoteConsumer:
         """Returns a consumer that supports ``crash``."""
         return self._close_later(RemoteConsumer(self.url)) if self.other_processes else self.consumer()
 
@@ -113,7 +113,7 @@ class SQLite(Site):
         self.url = f"sqlite:///{Path(self._folder.name).resolve()}/postroom.db"
         missing_folder = Path(self._folder.name).resolve() / "missing"
         self.unreachable = f"sqlite:///{missing_folder}/postroom.db"
-        self.names_unreachable = str(missing_folder)
+        self.unreachable_location = str(missing_folder)
 
     def end(self) -> None:
         super().end()
@@ -122,7 +122,7 @@ class SQLite(Site):
 
 class RabbitMQ(Site):
     name = "rabbitmq"
-    back_within = 2.0
+    redelivery_timeout = 2.0
 
     def __init__(self, node: RabbitNode) -> None:
         super().__init__()
@@ -130,7 +130,7 @@ class RabbitMQ(Site):
         self._proxy = Proxy(node.port)
         self.sever = self._proxy.cut
         self.unreachable = "amqp://guest:hushhush@127.0.0.1:1/%2F"  # Nothing listens there.
-        self.names_unreachable = "127.0.0.1:1"
+        self.unreachable_location = "127.0.0.1:1"
         self._proxy_url = self._proxy.through(self.url)
 
         def kill_server() -> None:
@@ -180,7 +180,7 @@ class PostgreSQL(Site):
         self._proxy = Proxy(server.port)
         self.sever = self._proxy.cut
         self.unreachable = "postgresql://postroom:hushhush@127.0.0.1:1/postroom"  # Nothing listens there.
-        self.names_unreachable = "127.0.0.1:1"
+        self.unreachable_location = "127.0.0.1:1"
 
         def kill_server() -> None:
             server.kill()
@@ -205,7 +205,7 @@ class PooledPostgreSQL(PostgreSQL):
     """
 
     name = "pgbouncer"
-    back_within = 31.0
+    redelivery_timeout = 31.0
     settings: ClassVar = PostgreSQL.settings | {"idle_session_timeout": "0"}  # The pooler keeps idle sessions.
 
     def skip_lease(self, crashed: Consumer | RemoteConsumer) -> None:

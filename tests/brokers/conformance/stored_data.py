@@ -25,7 +25,7 @@ class StoredData:
         broker.pause(self.idle)
         if broker.controls is not None:
             broker.controls.change(new_controls(self.idle, TWO_EACH, "a", CONTROLS, time.time()))
-        self.consumer = site.mortal()
+        self.consumer = site.killable_consumer()
         first, _ = self.consumer.take(queue, 2)
         assert self.consumer.bury(first, {"reason": "test"})
         self.consumer.next(queue, 1)  # This delivery shows that the buried event has left the queue.

@@ -24,7 +24,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
 from testbed.waiting import eventually
 from tests import long_runs
-from tests.brokers.conformance.model import UNDERWAY, Model
+from tests.brokers.conformance.model import ACK_LATENCY, Model
 from tests.brokers.conformance.site import Site, ids, letters, message, new_queue
 
 DELAYS = st.sampled_from([0.0, 0.0, 0.2])
@@ -45,7 +45,7 @@ class History(RuleBasedStateMachine):
         self.model = Model(self.site)
         self.broker = self.site.broker()
         self.broker.declare(self.queue)
-        self.consumer = self.site.mortal()
+        self.consumer = self.site.killable_consumer()
         self.in_hand: list[Delivery] = []
         self.paused = False
         self.told_paused = 0
@@ -118,13 +118,13 @@ class History(RuleBasedStateMachine):
     def crash(self) -> None:
         if not self.in_hand:
             return
-        if not self.site.can.keeps_positions:
+        if not self.site.capabilities.keeps_positions:
             # A crash too soon rightly leaves two, and nothing shows when it is late enough.
-            time.sleep(max(0.0, self.replaced + UNDERWAY - time.time()))
+            time.sleep(max(0.0, self.replaced + ACK_LATENCY - time.time()))
         self.consumer.crash()
         self.in_hand.clear()
         self.model.crashed(time.time())
-        self.consumer = self.site.mortal()
+        self.consumer = self.site.killable_consumer()
         self.told_paused = 0
         self.until_ready()
 
@@ -136,11 +136,11 @@ class History(RuleBasedStateMachine):
     @rule()
     def purge(self) -> None:
         self.until_ready()
-        if not self.site.can.deletes_events:
+        if not self.site.capabilities.deletes_events:
             self.until_all_are_ready()
         least, most = self.model.certainly_ready(), self.model.most_waiting()
         purged = self.broker.purge(self.queue)
-        if self.site.can.deletes_events:
+        if self.site.capabilities.deletes_events:
             least = self.model.waiting()
         assert least <= purged <= most, f"purged {purged}, which should be {least} to {most}"
         self.model.purged()
@@ -196,11 +196,11 @@ class History(RuleBasedStateMachine):
             self.consumer.close()
             self.in_hand.clear()
             self.model.closed()
-            last = self.consumer = self.site.mortal()
+            last = self.consumer = self.site.killable_consumer()
             # What was acknowledged in the moment of a crash is gone, or is among them.
             self.observe(last.take(self.queue, self.model.waiting(), prefetch=500))
             self.observe(last.rest())
-            self.model.check_all_met()
+            self.model.assert_none_lost()
             assert ids(letters(self.broker, self.queue)) == self.model.dead
             last.ack(self.in_hand)
         finally:
@@ -225,7 +225,7 @@ class History(RuleBasedStateMachine):
         The number of ready events cannot show that while some are delayed. But a database session runs its commands
         in order: the first note follows its last claim, and the second follows the return of that claim."""
         self.until_ready()
-        if self.in_hand and self.site.can.keeps_positions:
+        if self.in_hand and self.site.capabilities.keeps_positions:
             delivery = self.in_hand[0]
             for _ in range(2):
                 assert self.consumer.note(delivery, delivery.message.headers)

@@ -21,7 +21,7 @@ from tests.brokers.conformance.site import Site, ids, letters, message, messages
 @pytest.mark.medium
 def test_a_pause_stops_every_consumer_and_a_resume_starts_them(site: Site, broker: Broker, queue: str) -> None:
     broker.declare(queue)  # a subscription declares it only in the background
-    consumers = [site.consumer(), site.mortal()]
+    consumers = [site.consumer(), site.killable_consumer()]
     for consumer in consumers:
         consumer.subscribe(queue, 5)
     other = queue + ".other"
@@ -148,7 +148,7 @@ def test_peek_consumes_nothing_and_keeps_the_order(site: Site, broker: Broker, q
         eventually(lambda: broker.figures(queue).ready == 20, "all are ready")
     deliveries = site.consumer().take(queue, 20)
     assert ids(deliveries) == ids(sent)
-    assert not any(delivery.returns for delivery in deliveries) or not site.can.shows_events
+    assert not any(delivery.returns for delivery in deliveries) or not site.capabilities.shows_events
 
 
 def test_browsing_reads_each_state_and_can_stop_early(site: Site, broker: Broker, queue: str) -> None:
@@ -171,7 +171,7 @@ def test_browsing_reads_each_state_and_can_stop_early(site: Site, broker: Broker
     seen = browse(EventState.READY)
     assert [each.message.id for each in seen if each.state is EventState.READY] == ids(sent[2:])
     held = [each.message.id for each in seen if each.state is EventState.IN_HAND]
-    assert held == (ids(sent[:2]) if site.can.shows_events else [])
+    assert held == (ids(sent[:2]) if site.capabilities.shows_events else [])
     assert {each.message.id for each in browse(EventState.DELAYED)} == set(ids(later))
     assert [each.message.id for each in browse(EventState.DEAD, 2)] == ids(dead[:2])
     eventually(lambda: broker.figures(queue).dead == 3, "all dead letters are still there")
@@ -204,7 +204,7 @@ def test_purge_spares_what_is_in_hand(site: Site, broker: Broker, queue: str) ->
 def test_purge_takes_delayed_events_where_it_can_tell_them(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, messages(3), 0.5, 30)
     broker.publish(queue, messages(2), 0, 30)
-    if not site.can.deletes_events:
+    if not site.capabilities.deletes_events:
         assert broker.purge(queue) == 2
         eventually(lambda: broker.figures(queue).ready == 3, "the delayed events come all the same")
         return
@@ -319,15 +319,15 @@ def test_figures_count_the_events_in_each_state(site: Site, broker: Broker, queu
     figures = broker.figures(queue)
     assert figures == Figures(
         ready=3,
-        in_hand=3 if site.can.counts_exactly else None,
-        delayed=2 if site.can.counts_exactly else None,
+        in_hand=3 if site.capabilities.counts_exactly else None,
+        delayed=2 if site.capabilities.counts_exactly else None,
         dead=1,
         consumers=1,
         oldest=figures.oldest,
         paused=False,
     )
     assert figures.oldest is None or 0 <= figures.oldest < TIMEOUT
-    if site.can.lists_queues:
+    if site.capabilities.lists_queues:
         assert queue in broker.queues()
         assert not [name for name in broker.queues() if name.endswith(".dead")]
     else:
@@ -452,7 +452,7 @@ def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str
     assert 2900 < inspected.due <= 3001
     assert (inspected := broker.find(queue, dead.id)) is not None
     assert (inspected.state, inspected.message.headers) == ("dead", {wire_headers.REASON: "too old"})
-    if site.can.shows_events:
+    if site.capabilities.shows_events:
         found_in = [(located := broker.find(queue, each.id)) and located.state for each in (held, ready)]
         assert found_in == ["in hand", "ready"]
     assert broker.find(queue, "unknown") is None

@@ -49,7 +49,7 @@ def test_events_of_a_dead_consumer_come_back_with_their_returns_counted(
     site: Site, broker: Broker, queue: str
 ) -> None:
     broker.publish(queue, sent := messages(5), 0, 30)
-    dying = site.mortal()
+    dying = site.killable_consumer()
     assert ids(deliveries := dying.take(queue, 5)) == ids(sent)
     assert [delivery.returns for delivery in deliveries] == [0] * 5
     heir = site.consumer()
@@ -57,15 +57,15 @@ def test_events_of_a_dead_consumer_come_back_with_their_returns_counted(
     dying.crash()
     start = time.monotonic()
     back = heir.next(queue, 5)
-    assert time.monotonic() - start < site.back_within + NOISE
+    assert time.monotonic() - start < site.redelivery_timeout + NOISE
     assert sorted(ids(back)) == sorted(ids(sent))
-    assert ids(back) == ids(sent) or not site.can.keeps_positions
+    assert ids(back) == ids(sent) or not site.capabilities.keeps_positions
     assert all(delivery.returns >= 1 for delivery in back)
 
 
 def test_what_a_dead_consumer_had_acknowledged_stays_gone(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := messages(6), 0, 30)
-    dying = site.mortal()
+    dying = site.killable_consumer()
     deliveries = dying.take(queue, 3)
     dying.ack(deliveries)
     after = dying.next(queue, 3)  # there is room, so the acknowledgement has arrived
@@ -84,7 +84,7 @@ def test_given_back_events_are_where_they_were(site: Site, broker: Broker, queue
     eventually(lambda: broker.figures(queue).ready == 6, "all are ready")
     again = consumer.take(queue, 6)
     assert ids(again) == ids(sent)
-    if site.can.keeps_positions:
+    if site.capabilities.keeps_positions:
         assert [delivery.returns for delivery in again] == [0] * 6
 
 
@@ -95,7 +95,7 @@ def test_closing_gives_back_what_is_in_hand(site: Site, broker: Broker, queue: s
     consumer.close()
     again = site.consumer().take(queue, 6)
     assert ids(again) == ids(sent)
-    assert not any(delivery.returns for delivery in again) or not site.can.keeps_positions
+    assert not any(delivery.returns for delivery in again) or not site.capabilities.keeps_positions
 
 
 def test_a_rescheduled_event_is_replaced_by_one_copy(site: Site, broker: Broker, queue: str) -> None:
@@ -133,7 +133,7 @@ def test_a_delayed_copy_comes_on_time_again_and_again(site: Site, broker: Broker
 
 def test_rescheduling_resets_the_count_of_returns(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, [message()], 0, 30)
-    dying = site.mortal()
+    dying = site.killable_consumer()
     dying.take(queue, 1)
     dying.crash()
     site.skip_lease(dying)

@@ -49,7 +49,7 @@ def test_one_consumer_has_them_until_it_leaves(site: Site, broker: Broker, queue
 @pytest.mark.slow
 def test_another_consumer_takes_over_the_limited_events_of_a_dead_one(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := counted(3), 0, 30)
-    dying, heir = site.mortal(), site.consumer()
+    dying, heir = site.killable_consumer(), site.consumer()
     dying.subscribe_limited(queue, 10)
     dying.next(queue, 3)
     heir.subscribe_limited(queue, 10)

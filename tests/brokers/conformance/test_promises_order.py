@@ -85,7 +85,7 @@ def test_events_of_a_dead_consumer_come_before_later_ones_of_their_key(
     site: Site, broker: Broker, queue: str
 ) -> None:
     broker.publish(queue, sent := keyed("a", "a", "b", "a"), 0, 30)
-    dying = site.mortal()
+    dying = site.killable_consumer()
     dying.subscribe_ordered(queue, 1)
     dying.next(queue, 1)
     heir = site.consumer()
@@ -169,7 +169,7 @@ def test_other_keys_are_had_by_others(site: Site, broker: Broker, queue: str) ->
 def test_attempts_that_are_noted_reach_the_consumer_that_takes_the_key_over(
     site: Site, broker: Broker, queue: str
 ) -> None:
-    if not site.can.keeps_positions or not site.other_processes:
+    if not site.capabilities.keeps_positions or not site.other_processes:
         pytest.skip("this broker stores no notes for other processes")
     broker.publish(queue, keyed("a"), 0, 30)
     consumer = site.consumer()

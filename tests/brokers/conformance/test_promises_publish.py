@@ -23,7 +23,7 @@ LATE = 8.0
 def test_what_is_published_can_be_seen_at_once_by_another_process(site: Site, broker: Broker, queue: str) -> None:
     if not site.other_processes:
         pytest.skip("memory is seen by one process alone")
-    remote = site.mortal()
+    remote = site.killable_consumer()
     assert not isinstance(remote, Consumer)
     for number in range(3):
         event = message(number)
@@ -36,7 +36,7 @@ def test_what_is_published_can_be_seen_at_once_by_another_process(site: Site, br
 def test_what_is_published_survives_its_publisher(site: Site, queue: str) -> None:
     if not site.other_processes:
         pytest.skip("memory does not outlive its process")
-    publisher = site.mortal()
+    publisher = site.killable_consumer()
     assert not isinstance(publisher, Consumer)
     publisher.publish(queue, sent := messages(20))
     publisher.crash()
@@ -132,7 +132,7 @@ def test_body_and_headers_arrive_as_they_were_sent(site: Site, broker: Broker, q
         assert types == {name: type(value) for name, value in headers.items()}
         assert got.published == pytest.approx(sent.published, abs=1e-6)
     assert delivery.queue == queue
-    assert delivery.returns == 0 or not site.can.keeps_positions
+    assert delivery.returns == 0 or not site.capabilities.keeps_positions
 
 
 def test_an_empty_body_is_a_body(site: Site, broker: Broker, queue: str) -> None:
@@ -257,7 +257,7 @@ def test_an_unreachable_broker_is_an_error_in_time(site: Site, queue: str) -> No
     assert time.monotonic() - start < 10
     assert list(caught.value.unpublished) == ids(events)
     error_text = str(caught.value)
-    assert site.names_unreachable in error_text
+    assert site.unreachable_location in error_text
     assert queue in error_text
     assert "\n" not in error_text
     assert "hushhush" not in error_text + repr(caught.value) + broker.url
@@ -268,6 +268,6 @@ def test_an_unreachable_broker_is_an_error_in_time(site: Site, queue: str) -> No
 def test_delayed_events_are_counted(site: Site, broker: Broker, queue: str) -> None:
     before = broker.delayed()
     broker.publish(queue, messages(3), 1.2, 30)
-    assert broker.delayed() >= before + 3 or not site.can.counts_exactly
+    assert broker.delayed() >= before + 3 or not site.capabilities.counts_exactly
     eventually(lambda: broker.figures(queue).ready == 3, "the delayed events are ready")
     assert broker.peek(queue, 10)

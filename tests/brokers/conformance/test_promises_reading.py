@@ -247,7 +247,7 @@ def test_reading_changes_nothing_and_misses_nothing(
             fingerprints(filled_queue.ready)
         )
         assert consumer.rest() == []
-        if site.can.shows_events:  # on other brokers, ``peek`` returns the events to the queue
+        if site.capabilities.shows_events:  # on other brokers, ``peek`` returns the events to the queue
             assert ids(delivered) == ids(filled_queue.ready)
             assert not any(delivery.returns for delivery in delivered)
         assert not failures, "\n".join(failures)

@@ -20,7 +20,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import sender
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import NotPublished, PublishUnknown
-from testbed.proxy import Proxy, Way
+from testbed.proxy import Direction, Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
@@ -279,7 +279,7 @@ def test_a_publish_reconnects_after_the_connection_died_in_silence(
 ) -> None:
     distant.publish(queue, [message()], 0, 30)
     proxy.hold()
-    proxy.up, proxy.down = Way(), Way()  # for new connections
+    proxy.up, proxy.down = Direction(), Direction()  # for new connections
     time.sleep(2.2)  # idle for more than two heartbeats: this is what is tested
     started = time.monotonic()
     distant.publish(queue, [message()], 0, 30)
@@ -323,7 +323,7 @@ def test_a_publish_into_a_dead_connection_is_unknown_in_time(
 ) -> None:
     distant.publish(queue, [message()], 0, 30)
     proxy.hold()
-    proxy.up, proxy.down = Way(), Way()
+    proxy.up, proxy.down = Direction(), Direction()
     started = time.monotonic()
     with pytest.raises(PublishUnknown):
         distant.publish(queue, [message()], 0, 1)

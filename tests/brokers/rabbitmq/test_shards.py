@@ -311,8 +311,8 @@ def test_acknowledgements_just_before_a_shard_is_given_up_count(broker: RabbitMQ
     unfinished, *finished = first.next(queue, 250)
 
     async def finish_and_close() -> None:
-        first._hold.ack(finished)  # behind an unfinished event, each needs an acknowledgement of its own
-        await first._hold.close()
+        first._session.ack(finished)  # behind an unfinished event, each needs an acknowledgement of its own
+        await first._session.close()
 
     first._run(finish_and_close())
     first.close()

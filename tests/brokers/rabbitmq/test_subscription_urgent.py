@@ -40,10 +40,10 @@ def test_an_urgent_queue_that_has_not_started_costs_no_connection(rabbit_node, c
         rabbit_node.evaluate(f"ok = ra:stop_server({server})")
         try:
             consumer.subscribe(queue, 1)
-            eventually(lambda: consumer._lost or counted.count(urgent_queue) > 2)
+            eventually(lambda: consumer._disconnect_reasons or counted.count(urgent_queue) > 2)
         finally:
             rabbit_node.evaluate(f"ok = ra:restart_server({server})")
-        assert not consumer._lost
+        assert not consumer._disconnect_reasons
         assert ids(consumer.next(queue, 1)) == [urgent_event.id]
 
 
@@ -57,5 +57,5 @@ def test_a_consumer_that_has_left_during_the_wait_gets_no_event(rabbit_node, cou
         consumer.unsubscribe(queue)
         broker.publish(queue, [message()], 0, 30)
         broker.publish(queue, [message(**{URGENT: True})], 0, 30)
-        eventually(lambda: not consumer._hold._subscriptions[queue]._align_lock.locked())
+        eventually(lambda: not consumer._session._subscriptions[queue]._align_lock.locked())
         assert [delivery.returns for delivery in consumer.take(queue, 2)] == [0, 0]

@@ -50,7 +50,7 @@ def test_a_full_disk_is_reported_and_loses_nothing(
 
 def _limit(broker: SQLiteBroker, consumer: Consumer, pages: int) -> None:
     """Makes the connections of both find the disk full, or not."""
-    for handle in (broker._publisher._handle, consumer._hold._thread._handle):  # type: ignore[attr-defined]
+    for handle in (broker._publisher._handle, consumer._session._thread._handle):  # type: ignore[attr-defined]
         with handle.lock:
             handle.connection(time.monotonic() + 5).execute(f"PRAGMA max_page_count = {pages}")
 

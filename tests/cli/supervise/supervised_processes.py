@@ -15,7 +15,7 @@ configure(programs={programs!r}, base_dir={folder!r})
 """
 
 
-class Running:
+class SupervisorProcess:
     """A running ``postroom run`` whose output is captured."""
 
     launcher: tuple[str, ...] = ()
@@ -60,7 +60,7 @@ def has_exited(pid: int) -> bool:
         return True
 
 
-def all_gone(pids: list[int]) -> bool:
+def wait_for_exit(pids: list[int]) -> bool:
     """Waits for all these processes to exit, and returns whether they did so before the timeout."""
     deadline = time.monotonic() + TIMEOUT
     while not all(has_exited(pid) for pid in pids):

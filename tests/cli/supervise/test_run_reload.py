@@ -14,7 +14,7 @@ from testbed.waiting import TIMEOUT, eventually
 from testbed.written import whole_lines
 from tests.project import Project
 
-from .supervised_processes import Running, descendants
+from .supervised_processes import SupervisorProcess, descendants
 
 WORKER = """
 import os, time
@@ -47,7 +47,7 @@ class Shop:
     """The application, its worker in a version, and what it has done."""
 
     def __init__(
-        self, project: Project, running: Callable[[], Running], version: str = "one", waits: bool = False
+        self, project: Project, running: Callable[[], SupervisorProcess], version: str = "one", waits: bool = False
     ) -> None:
         self.project = project
         self.broker = connect(project.broker)
@@ -89,11 +89,11 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
 
 
 @pytest.fixture
-def running(project: Project) -> Iterator[Callable[[], Running]]:
-    started: list[Running] = []
+def running(project: Project) -> Iterator[Callable[[], SupervisorProcess]]:
+    started: list[SupervisorProcess] = []
 
-    def start() -> Running:
-        started.append(Running(project, "--reload"))
+    def start() -> SupervisorProcess:
+        started.append(SupervisorProcess(project, "--reload"))
         return started[-1]
 
     yield start
@@ -103,7 +103,7 @@ def running(project: Project) -> Iterator[Callable[[], Running]]:
 
 
 @pytest.fixture
-def shop(project: Project, running: Callable[[], Running]) -> Iterator[Callable[..., Shop]]:
+def shop(project: Project, running: Callable[[], SupervisorProcess]) -> Iterator[Callable[..., Shop]]:
     started: list[Shop] = []
 
     def start(**options: object) -> Shop:
@@ -207,7 +207,7 @@ def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite"], indirect=True)
-def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[], Running]) -> None:
+def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[], SupervisorProcess]) -> None:
     """Broken from the start, it waits for a save. Many editors first empty a file and then write it: for a moment the
     application has no worker."""
     workers = project.folder / "shop" / "workers.py"
@@ -224,7 +224,7 @@ def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[
 
 @pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite"], indirect=True)
-def test_a_save_before_it_waits_for_one_counts(project: Project, running: Callable[[], Running]) -> None:
+def test_a_save_before_it_waits_for_one_counts(project: Project, running: Callable[[], SupervisorProcess]) -> None:
     mended = WORKER.format(version="one", waits=False)
     (project.folder / "shop" / "workers.py").write_text(
         f"with open(__file__, 'w') as its:\n    its.write({mended!r})\nraise ImportError('saved while this was read')"

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from testbed.waiting import TIMEOUT, eventually
-from tests.cli.supervise.supervised_processes import SETTINGS, Running, all_gone, descendants
+from tests.cli.supervise.supervised_processes import SETTINGS, SupervisorProcess, descendants, wait_for_exit
 from tests.core.consumer.stage import children
 from tests.project import Project
 
@@ -24,11 +24,11 @@ PARENT = (
 
 
 @pytest.fixture
-def run(local: Project) -> Iterator[Callable[..., Running]]:
-    started: list[Running] = []
+def run(local: Project) -> Iterator[Callable[..., SupervisorProcess]]:
+    started: list[SupervisorProcess] = []
 
-    def start(*flags: str, **programs: list[str]) -> Running:
-        started.append(Running(local, *flags, **programs))
+    def start(*flags: str, **programs: list[str]) -> SupervisorProcess:
+        started.append(SupervisorProcess(local, *flags, **programs))
         return started[-1]
 
     yield start
@@ -52,7 +52,9 @@ def test_programs_go_on_when_nobody_reads_the_output(local: Project) -> None:
 
 
 @pytest.mark.slow
-def test_workers_and_programs_run_together_and_end_together(local: Project, run: Callable[..., Running]) -> None:
+def test_workers_and_programs_run_together_and_end_together(
+    local: Project, run: Callable[..., SupervisorProcess]
+) -> None:
     running = run("--grace", "1", web=["python", "-c", PARENT])
     family = [int(pid) for pid in running.until(r"^web     \| family (\d+) (\d+)$").groups()]
     running.until(rf"^workers \| .* consuming {local.invites}$")
@@ -61,23 +63,25 @@ def test_workers_and_programs_run_together_and_end_together(local: Project, run:
     everybody = [*family, *descendants(running.process.pid)]
     assert len(everybody) >= 6  # the program and its child, the consumer and its executor, two guards
     assert running.end() == 0
-    assert all_gone(everybody)
+    assert wait_for_exit(everybody)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., Running]) -> None:
+def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., SupervisorProcess]) -> None:
     running = run("--grace", "1", web=["python", "-c", PARENT])
     running.until(r"family")
     running.until(r"consuming")
     everybody = descendants(running.process.pid)
     running.process.kill()
     running.process.wait()
-    assert all_gone(everybody)
+    assert wait_for_exit(everybody)
 
 
 @pytest.mark.slow
-def test_a_program_that_exits_is_restarted_and_a_crash_loop_is_reported(run: Callable[..., Running]) -> None:
+def test_a_program_that_exits_is_restarted_and_a_crash_loop_is_reported(
+    run: Callable[..., SupervisorProcess],
+) -> None:
     running = run(bad=["python", "-c", "print('out of cheese'); raise SystemExit(3)"])
     running.until(r"^bad     \| ended with status 3 after \d\.\d s; it is started again in \d\.\d s$")
     match = running.until(r"^bad     \| it has not lasted 10 s in 5 attempts; (.*)$")
@@ -88,21 +92,21 @@ def test_a_program_that_exits_is_restarted_and_a_crash_loop_is_reported(run: Cal
 
 @pytest.mark.medium
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere all signals have names")
-def test_the_supervisor_survives_a_program_killed_by_a_nameless_signal(run: Callable[..., Running]) -> None:
+def test_the_supervisor_survives_a_program_killed_by_a_nameless_signal(run: Callable[..., SupervisorProcess]) -> None:
     running = run(odd=["sh", "-c", "kill -40 $$"])
     running.until(r"^odd     \| was killed by 40 after")
     assert running.end() == 0
 
 
 @pytest.mark.medium
-def test_a_program_that_does_not_exist_is_reported(run: Callable[..., Running]) -> None:
+def test_a_program_that_does_not_exist_is_reported(run: Callable[..., SupervisorProcess]) -> None:
     running = run(web=["no-such-program"])
     running.until(r"^web     \| cannot be started \(.*no-such-program.*\)")
     assert running.end() == 0
 
 
 @pytest.mark.slow
-def test_a_killed_consumer_is_started_again(local: Project, run: Callable[..., Running]) -> None:
+def test_a_killed_consumer_is_started_again(local: Project, run: Callable[..., SupervisorProcess]) -> None:
     running = run()
     running.until(r"consuming")
     (consumer,) = [pid for pid in descendants(running.process.pid) if b"process_queue" in _command_line(pid)]
@@ -123,7 +127,7 @@ def _command_line(pid: int) -> bytes:
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--json",), ("--worker",)])
 def test_an_application_with_jobs_is_told_of_the_worker(
-    local: Project, run: Callable[..., Running], flags: tuple[str, ...]
+    local: Project, run: Callable[..., SupervisorProcess], flags: tuple[str, ...]
 ) -> None:
     with (local.folder / "shop" / "workers.py").open("a") as file:
         file.write("from postroom import job\n@job\ndef export() -> None: ...\n")
@@ -137,7 +141,7 @@ def test_an_application_with_jobs_is_told_of_the_worker(
 
 
 @pytest.mark.slow
-def test_json_lines_are_objects(local: Project, run: Callable[..., Running]) -> None:
+def test_json_lines_are_objects(local: Project, run: Callable[..., SupervisorProcess]) -> None:
     running = run("--json", web=["python", "-c", "import time; print('hello'); time.sleep(600)"])
     running.until("consuming")
     running.until("hello")
@@ -171,7 +175,7 @@ def test_programs_that_cannot_be_meant_are_refused(local: Project) -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
-    local: Project, run: Callable[..., Running], send: Callable[[int, int], None]
+    local: Project, run: Callable[..., SupervisorProcess], send: Callable[[int, int], None]
 ) -> None:
     (local.folder / "slow.py").write_text(
         "import os, time\nparent = os.getppid()\nprint('importing in', os.getpid(), flush=True)\n"
@@ -181,27 +185,27 @@ def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
     importer = int(running.until(r"importing in (\d+)\n")[1])
     send(running.process.pid, signal.SIGINT)
     running.process.wait(TIMEOUT)
-    assert all_gone([importer])
+    assert wait_for_exit([importer])
     assert "Traceback" not in running.printed()
 
 
 @pytest.mark.slow
-def test_a_program_is_restarted_although_its_child_holds_its_output(run: Callable[..., Running]) -> None:
+def test_a_program_is_restarted_although_its_child_holds_its_output(run: Callable[..., SupervisorProcess]) -> None:
     running = run("--grace", "1", web=["sh", "-c", "sleep 600 & echo child $!; sleep 0.3; exit 3"])
     child = int(running.until(r"child (\d+)$")[1])
     running.until(r"(?s)ended with status 3 .* child \d+$")
-    assert all_gone([child])
+    assert wait_for_exit([child])
     assert running.end() == 0
 
 
 @pytest.mark.medium
 def test_as_the_first_process_of_a_container_it_reaps_orphans(
-    run: Callable[..., Running], monkeypatch: pytest.MonkeyPatch
+    run: Callable[..., SupervisorProcess], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child")
     if shutil.which("unshare") is None or subprocess.call([*launcher, "true"]):
         pytest.skip("this user cannot create a namespace for processes")
-    monkeypatch.setattr(Running, "launcher", launcher)
+    monkeypatch.setattr(SupervisorProcess, "launcher", launcher)
     # A signal can be sent to a zombie, so the loop ends only when the orphan is reaped.
     script = "orphan=$(sleep 0.1 >/dev/null & echo $!); while kill -0 $orphan; do sleep 0.1; done; exit 3"
     running = run(web=["sh", "-c", script])
@@ -211,7 +215,7 @@ def test_as_the_first_process_of_a_container_it_reaps_orphans(
 @pytest.mark.slow
 @pytest.mark.parametrize(("setting", "flags"), [(True, []), (False, ["--max-concurrency=256"])])
 def test_the_setting_or_a_ceiling_chooses_the_worker(
-    local: Project, run: Callable[..., Running], setting: bool, flags: list[str]
+    local: Project, run: Callable[..., SupervisorProcess], setting: bool, flags: list[str]
 ) -> None:
     local.environment["POSTROOM_WORKER"] = str(setting)
     running = run(*flags)

@@ -147,7 +147,7 @@ class Stage:
         """Releases the workers that wait in ``tests.apps.acts.gate``."""
         (self.folder / name).touch()
 
-    def meant_to_stumble(self, process: Process) -> None:
+    def ignore_log(self, process: Process) -> None:
         """Excludes a process from ``log``, so that ``end`` accepts its unhandled exceptions."""
         del self._logs[process.pid]
 

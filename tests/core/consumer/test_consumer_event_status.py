@@ -78,7 +78,7 @@ def test_rabbitmq_reports_the_status_but_refuses_to_keep_results(tmp_path: Path,
         stage.until(lambda: event_status("kept", waits) == EventStatus("ready"))
         consumer = stage.consumer("--queue", "kept", app=APP)
         stage.until(lambda: "RabbitMQ cannot keep the results of jobs" in stage.log(consumer))
-        stage.meant_to_stumble(consumer)
+        stage.ignore_log(consumer)
     finally:
         runtime.swap(snapshot)
         stage.end()

@@ -80,11 +80,11 @@ class Shop:
         (folder / "shop").mkdir()
         (folder / "shop" / "__init__.py").write_text(PACKAGE.format(folder=folder))
         name = "sqlite3" if database.kind == "sqlite" else drivers.driver_name(database.kind)
-        self.connects_by(CONNECT[name].format(**database.django))
+        self.write_database_module(CONNECT[name].format(**database.django))
         self.pooled = POOLED.format(url=database.url)
         self.broker: Broker = connect(f"sqlite:///{folder}/postroom.db")
 
-    def connects_by(self, source: str) -> None:
+    def write_database_module(self, source: str) -> None:
         """Writes ``shop/database.py``, which must define ``connect()``."""
         (self.folder / "shop" / "database.py").write_text(source)
 

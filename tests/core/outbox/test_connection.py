@@ -88,7 +88,7 @@ def test_many_and_large_events_pass_through_one_transaction(database: Database, 
 
 @pytest.mark.medium
 def test_connections_of_a_pool_do_for_the_relay(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
-    shop.connects_by(shop.pooled)
+    shop.write_database_module(shop.pooled)
     engine = create_engine(database.url)
     with Session(engine) as session, session.begin():
         queue_json_publish(jobs, 1, connection=session)
@@ -141,7 +141,9 @@ def test_transactions_of_sqlite_however_they_are_begun(database: Database, shop:
         with contextlib.closing(sqlite3.connect(path, autocommit=False)) as always_in_one:
             queue_json_publish(jobs, 4, connection=always_in_one)
             always_in_one.commit()
-            shop.connects_by(f"import sqlite3\ndef connect(): return sqlite3.connect({path!r}, autocommit=False)")
+            shop.write_database_module(
+                f"import sqlite3\ndef connect(): return sqlite3.connect({path!r}, autocommit=False)"
+            )
     else:
         with contextlib.closing(sqlite3.connect(path)) as session, session:
             queue_json_publish(jobs, 4, connection=session)

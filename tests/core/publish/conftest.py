@@ -18,12 +18,12 @@ def isolated_test(own_registry: None) -> None:
     """Applies ``own_registry`` to every test in this folder."""
 
 
-class Place(NamedTuple):
+class PausableBroker(NamedTuple):
     """The URL of a broker, with functions that make it stop responding and resume."""
 
     url: str
-    stop: Callable[[], object]
-    go_on: Callable[[], object]
+    pause: Callable[[], object]
+    resume: Callable[[], object]
 
 
 @pytest.fixture(
@@ -33,17 +33,17 @@ class Place(NamedTuple):
         pytest.param("postgresql", marks=pytest.mark.postgres),
     ]
 )
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
+def pausable_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[PausableBroker]:
     if request.param == "rabbitmq":
         node: RabbitNode = request.getfixturevalue("rabbit_node")
-        yield Place(node.url, node.freeze, node.thaw)
+        yield PausableBroker(node.url, node.freeze, node.thaw)
     elif request.param == "postgresql":
         server: Postgres = request.getfixturevalue("postgres_server")
         yield from _postgresql_broker(server)
     else:
         file = tmp_path / "postroom.db"
         lock_connection = sqlite3.connect(file, isolation_level=None)
-        yield Place(
+        yield PausableBroker(
             f"sqlite:///{file}",
             lambda: lock_connection.execute("BEGIN IMMEDIATE"),
             lambda: lock_connection.execute("ROLLBACK"),
@@ -51,11 +51,11 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
         lock_connection.close()
 
 
-def _postgresql_broker(server: Postgres) -> Iterator[Place]:
+def _postgresql_broker(server: Postgres) -> Iterator[PausableBroker]:
     name = f"p{uuid.uuid4().hex}"
     server.create(name)
     lock_connection = psycopg.connect(server.address(name))
-    yield Place(
+    yield PausableBroker(
         server.address(name), lambda: lock_connection.execute("LOCK postroom.events"), lock_connection.rollback
     )
     lock_connection.close()

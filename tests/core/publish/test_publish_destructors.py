@@ -16,11 +16,11 @@ from postroom.errors import PublishUnknown
 from testbed.waiting import eventually
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import ids
-from tests.core.publish.conftest import Place
+from tests.core.publish.conftest import PausableBroker
 
 
 @pytest.mark.medium
-def test_destructors_can_publish_without_a_deadlock(place: Place) -> None:
+def test_destructors_can_publish_without_a_deadlock(pausable_broker: PausableBroker) -> None:
     queue = Queue("destructors", int)
 
     class Garbage:
@@ -39,7 +39,7 @@ def test_destructors_can_publish_without_a_deadlock(place: Place) -> None:
     unsure: list[str] = []
 
     def publish() -> None:
-        configure(broker=place.url, publish_timeout=60)
+        configure(broker=pausable_broker.url, publish_timeout=60)
         sys.unraisablehook = lambda unraisable: failures.append(unraisable.exc_value)
         failures: list[BaseException | None] = []
         longest = 0.0

@@ -18,14 +18,14 @@ from testbed.rabbit import free_ports
 from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids
-from tests.core.publish.conftest import Place
+from tests.core.publish.conftest import PausableBroker
 
 Get = Callable[[str], object]
 
 
 @pytest.fixture
-def broker(place: Place) -> Iterator[Broker]:
-    broker = connect(place.url)
+def broker(pausable_broker: PausableBroker) -> Iterator[Broker]:
+    broker = connect(pausable_broker.url)
     broker.declare("greenlets")
     broker.purge("greenlets")
     yield broker
@@ -33,14 +33,16 @@ def broker(place: Place) -> Iterator[Broker]:
 
 
 @pytest.fixture(params=[[], ["--preload"]], ids=["patched first", "patched last"])
-def get(place: Place, broker: Broker, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Get]:
+def get(
+    pausable_broker: PausableBroker, broker: Broker, request: pytest.FixtureRequest, tmp_path: Path
+) -> Iterator[Get]:
     """Asks the site."""
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "gunicorn", "-k", "gevent", "-b", f"127.0.0.1:{port}", *request.param]
     with (tmp_path / "log").open("wb") as log:
         server = subprocess.Popen(
             [*command, "tests.core.publish.greenlets"],
-            env={**os.environ, "POSTROOM_BROKER": place.url},
+            env={**os.environ, "POSTROOM_BROKER": pausable_broker.url},
             stdout=log,
             stderr=log,
         )
@@ -66,15 +68,15 @@ def get(place: Place, broker: Broker, request: pytest.FixtureRequest, tmp_path: 
 
 
 @pytest.mark.slow
-def test_many_greenlets_publish_and_ask(place: Place, broker: Broker, get: Get) -> None:
+def test_many_greenlets_publish_and_ask(pausable_broker: PausableBroker, broker: Broker, get: Get) -> None:
     with ThreadPoolExecutor(30) as browsers:
         published = list(browsers.map(get, [f"/publish?{number}" for number in range(300)]))
         assert sorted(map(str, published)) == sorted(ids(broker.peek("greenlets", 1000)))
         broker.purge("greenlets")
-        place.stop()
+        pausable_broker.pause()
         waiting = [browsers.submit(get, "/publish") for _ in range(5)]
         eventually(lambda: get("/") == 5, "greenlets run while others publish")
-        place.go_on()
+        pausable_broker.resume()
         assert sorted(str(each.result()) for each in waiting) == sorted(ids(broker.peek("greenlets", 10)))
         broker.purge("greenlets")
         asked = [browsers.submit(get, f"/ask?{number}") for number in range(20)]

@@ -14,7 +14,7 @@ import pytest
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.database import Database
-from testbed.drivers import named
+from testbed.drivers import driver_name
 from testbed.pgbouncer import PgBouncer
 from testbed.waiting import STARTUP_TIMEOUT, eventually
 from tests.django.database_project import project
@@ -341,7 +341,7 @@ def test_a_thread_that_is_still_busy_gets_no_more_work(tmp_path: Path, framework
 def test_postgresql_ends_the_statement_of_a_killed_executor(
     tmp_path: Path, database: Database, framework: str, keeps: dict[str, Any], earlier: int
 ) -> None:
-    if "OPTIONS" in keeps and named("postgres") != "psycopg":
+    if "OPTIONS" in keeps and driver_name("postgres") != "psycopg":
         pytest.skip("Django's pool needs psycopg 3")
     if sys.platform != "linux":
         pytest.skip("the setting is used only on Linux")

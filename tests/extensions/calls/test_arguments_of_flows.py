@@ -9,7 +9,7 @@ from postroom import Queue, Run, flow, notify_flow, queue_json_publish
 from postroom.core.publish.messages import content_of_json
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload
-from tests.extensions.flows.conftest import no_effects_yet, own_runtime  # noqa: F401
+from tests.extensions.flows.conftest import own_runtime, reset_effects  # noqa: F401
 from tests.extensions.flows.effects import do, effects
 
 

@@ -13,6 +13,6 @@ def own_runtime():
 
 
 @pytest.fixture(autouse=True)
-def no_effects_yet():
+def reset_effects():
     effects.clear()
     broken.clear()

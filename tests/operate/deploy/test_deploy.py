@@ -16,7 +16,7 @@ import pytest
 from postroom.base.policy.checks import CheckState
 from postroom.cli.explain import paragraph
 from testbed.installed import require_program
-from testbed.nagios import nagios_folder, shows
+from testbed.nagios import configure_nagios, wait_for_state
 from testbed.supervisord import Supervisord
 from testbed.waiting import TIMEOUT, eventually
 from tests.core.consumer.stage import children
@@ -183,7 +183,7 @@ def test_small_queues_share_a_consumer_and_an_executor(local: Project, superviso
     add_queue(local, "kettles", ", dedicated=True")
     queues = [local.invites, "cups", "spoons", "films", "kettles"]
     with Supervisord(local.command("deploy", "supervisor").out) as its:
-        eventually(lambda: [local.look(queue).consumers for queue in queues] == [1] * 5, its.log)
+        eventually(lambda: [local.broker_figures(queue).consumers for queue in queues] == [1] * 5, its.log)
         eventually(lambda: len(its.pids()) == 2, its.log)
         executors = {name: len(children(pid)) for name, pid in its.pids().items()}
         assert executors == {"postroom-shop-shared": 2, "postroom-shop-queue@kettles": 1}
@@ -385,7 +385,7 @@ def test_prometheus_accepts_the_printed_configuration(local: Project, tmp_path: 
 
 
 def test_nagios_accepts_the_printed_configuration(local: Project, nagios: None, tmp_path: Path) -> None:
-    config = nagios_folder(local.ok("deploy", "nagios"), tmp_path)
+    config = configure_nagios(local.ok("deploy", "nagios"), tmp_path)
     shutil.copytree(local.folder / "shop", local.folder / "cellar")
     with (tmp_path / "postroom.cfg").open("a") as file:
         file.write(local.ok("deploy", "nagios", "--app", "cellar"))
@@ -398,7 +398,7 @@ def test_nagios_accepts_the_printed_configuration(local: Project, nagios: None, 
 def test_a_running_nagios_shows_the_states(local: Project, nagios: None, tmp_path: Path) -> None:
     folder = tmp_path / "nagios"
     folder.mkdir()
-    config = nagios_folder(local.ok("deploy", "nagios"), folder)
+    config = configure_nagios(local.ok("deploy", "nagios"), folder)
     command = (folder / "postroom.cfg").read_text().replace("/var/lib/postroom-shop", str(folder))
     (folder / "postroom.cfg").write_text(command)
 
@@ -412,12 +412,12 @@ def test_a_running_nagios_shows_the_states(local: Project, nagios: None, tmp_pat
         process = subprocess.Popen(["nagios4", str(config)], stdout=output, stderr=output)
     consumer: Process | None = None
     try:
-        shows(folder, "worker", 2)
+        wait_for_state(folder, "worker", 2)
         consumer = local.start("process_queue", "--shared")
         eventually(lambda: local.command("check", "worker").status == 0)
         cron()
-        shows(folder, "worker", 0)
-        shows(folder, "queues", 0)
+        wait_for_state(folder, "worker", 0)
+        wait_for_state(folder, "queues", 0)
     finally:
         for each in (consumer, process):
             if each is not None:

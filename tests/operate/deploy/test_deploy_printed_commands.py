@@ -113,9 +113,9 @@ def test_adding_a_separate_program_stops_no_other(shop: Project, supervisor: Non
         # This timeout also changes the grace period of the other programs.
         (shop.folder / "shop" / "workers.py").write_text(JOBS + "@job(dedicated=True, timeout=900)\ndef film(): ...")
         printed = shop.ok(*words)
-        supervisord.print_again(printed)
+        supervisord.write_config(printed)
         run_printed(supervisord, printed.replace("PROGRAM", "postroom-shop-queue@film"), "To add one")
-        eventually(lambda: shop.look("film").consumers == 1, supervisord.log)
+        eventually(lambda: shop.broker_figures("film").consumers == 1, supervisord.log)
         run_printed(supervisord, printed, "To run new code")
         eventually(lambda: supervisord.log().count("loaded the new code") == 3, supervisord.log)
         shop.ok("publish", "render", "{}")

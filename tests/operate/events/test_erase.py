@@ -65,7 +65,7 @@ def test_one_person_is_erased_from_all_queues_and_nobody_else(project: Project, 
     ]
     assert left.count(PEOPLE[0]) == 0
     assert left.count(PEOPLE[2]) == 3
-    assert project.look(queue).dead == 2
+    assert project.broker_figures(queue).dead == 2
     audit = project.ok("audit")
     assert "[erased] has asked" in audit
     assert f"delayed events of {queue} (1)" in audit

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.nagios import nagios_folder
+from testbed.nagios import configure_nagios
 from testbed.supervisord import Supervisord
 from testbed.waiting import TIMEOUT
 from testbed.waiting import eventually as wait_until
@@ -271,7 +271,7 @@ def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> N
     folder = tmp_path / "nagios"
     folder.mkdir()
     accepted = subprocess.run(
-        ["nagios4", "-v", str(nagios_folder(shop.ok("deploy", "nagios"), folder))],
+        ["nagios4", "-v", str(configure_nagios(shop.ok("deploy", "nagios"), folder))],
         capture_output=True,
         text=True,
         check=False,
@@ -284,5 +284,5 @@ def test_supervisord_runs_the_relay(shop: Shop, supervisor: None) -> None:
     with Supervisord(shop.ok("deploy", "supervisor")) as its:
         wait_until(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())
         shop.commit(shop.idle, [1])
-        wait_until(lambda: shop.look(shop.idle).ready == 1, its.log)
+        wait_until(lambda: shop.broker_figures(shop.idle).ready == 1, its.log)
         assert "stopped" in its.control("stop", "postroom-shop:postroom-shop-relay")

@@ -15,7 +15,7 @@ from postroom.operate.health.alert_messages import AlertMessage
 from testbed.waiting import TIMEOUT
 
 # Runs the command line with shorter intervals between alert checks.
-HASTY = """
+FAST_ALERTS_SCRIPT = """
 import os, sys
 from postroom.cli.main import main
 from postroom.operate.health import alerts

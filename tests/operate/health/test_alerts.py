@@ -38,7 +38,7 @@ from postroom.operate.health.problems import ProblemFinder
 from testbed.smtp import MailServer
 from testbed.waiting import TIMEOUT, eventually
 from tests.core.consumer.stage import ROOT, Stage
-from tests.operate.health.alert_receivers import DEAD, HASTY, MESSAGE, STUCK, Webhook, webhook
+from tests.operate.health.alert_receivers import DEAD, FAST_ALERTS_SCRIPT, MESSAGE, STUCK, Webhook, webhook
 
 __all__ = ["webhook"]
 
@@ -68,7 +68,7 @@ def start_consumer(stage: Stage, webhook: Webhook, app: str = "shop", **environm
     if not (stage.folder / "shop.py").exists():
         (stage.folder / "shop.py").write_text(SHOP)
     path = f"{ROOT}/src:{ROOT}:{stage.folder}"
-    words = ("-c", HASTY, "process_queue", "--app", app, "--all")
+    words = ("-c", FAST_ALERTS_SCRIPT, "process_queue", "--app", app, "--all")
     return stage.fork(*words, POSTROOM_ALERTS=webhook.address, PYTHONPATH=path, **environment)
 
 

@@ -95,7 +95,7 @@ class Loads(Worker):
 def test_a_consumer_that_does_not_answer_is_reported(local: Project) -> None:
     process = local.start("process_queue", "--queue", local.invites)
     try:
-        eventually(lambda: local.look(local.invites).consumers == 1, process)
+        eventually(lambda: local.broker_figures(local.invites).consumers == 1, process)
         process.send_signal(signal.SIGSTOP)
         finding = _finding_with(_run_doctor(local, status=1), "0 of 1 worker answered")
         assert finding["mend"] == f"postroom check worker {local.invites}"
@@ -241,7 +241,7 @@ def export():
         )
         _write_jobs(local, code.format(', rate="10/s"'))
         worker.send_signal(signal.SIGHUP)
-        eventually(lambda: local.look("export").consumers == 0, worker)
+        eventually(lambda: local.broker_figures("export").consumers == 0, worker)
         local.ok("publish", "export", "{}")
         doctors_line = _finding_with(_run_doctor(local, status=0), "queue export")["what"]
         for text in (local.command("check", "queues").out, doctors_line):

@@ -43,7 +43,7 @@ def test_the_checks_follow_a_consumer_that_starts_fails_pauses_and_hangs(project
         assert project.figures(invites)["rate"] > 0
 
         publish(project, 13)
-        eventually(lambda: project.look(invites).dead == 1, consumer)
+        eventually(lambda: project.broker_figures(invites).dead == 1, consumer)
         result = check(project, "queues", invites)
         assert result.status == 1
         assert f"{invites}: 1 dead letter; error: ValueError: no team" in result.out
@@ -127,10 +127,10 @@ def test_a_queue_whose_jobs_all_fail_is_critical_until_one_succeeds(local: Proje
     invites = local.invites
     with consuming(local) as consumer:
         publish(local, 7, 13, 14)
-        eventually(lambda: local.look(invites).delayed == 2, consumer)
+        eventually(lambda: local.broker_figures(invites).delayed == 2, consumer)
         assert check(local, "queues").status == 0
         publish(local, 13, 13)
-        eventually(lambda: local.look(invites).delayed == 4, consumer)
+        eventually(lambda: local.broker_figures(invites).delayed == 4, consumer)
         for check_name in ("queues", "worker"):
             result = check(local, check_name)
             assert result.status == 2
@@ -151,7 +151,7 @@ def test_events_that_need_newer_code_are_a_warning(local: Project) -> None:
     with consuming(local) as consumer:
         newer = Message(new_id(), b'{"address": "a@example.com"}', {h.VERSION: 2}, time.time())
         connect(local.broker).publish(invites, [newer], 0, TIMEOUT)
-        eventually(lambda: local.look(invites).delayed == 1, consumer)
+        eventually(lambda: local.broker_figures(invites).delayed == 1, consumer)
         for check_name in ("queues", "worker"):
             result = check(local, check_name)
             assert result.status == 1

@@ -25,7 +25,7 @@ def run(project: Project, tmp_path: Path) -> Iterator[Run]:
         other.environment = {**project.environment, "POSTROOM_APP": package}
         process = other.start("process_queue", "--queue", project.invites)
         running.append(process)
-        eventually(lambda: project.look(project.invites).consumers == len(running), process)
+        eventually(lambda: project.broker_figures(project.invites).consumers == len(running), process)
         return process
 
     yield start

@@ -37,7 +37,7 @@ def test_a_consumer_whose_session_is_broken_ends(stage: Stage) -> None:
     consumer = hurried(stage, "thread")
     assert consumer.wait(TIMEOUT) == 1
     assert "broken by a test" in stage.log(consumer)
-    stage.meant_to_stumble(consumer)
+    stage.ignore_log(consumer)
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def swallower(rabbit_node: RabbitNode) -> Iterator[Swallower]:
 def test_a_stalled_subscription_is_renewed(rabbit_stage: Stage, swallower: Swallower) -> None:
     consumer = hurried(rabbit_stage, url=swallower.through(rabbit_stage.url))
     rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").consumers == 1)
-    swallower.swallowing = swallower.until_anew = True
+    swallower.swallowing = swallower.until_resubscribed = True
     rabbit_stage.publish("plain", *({"n": n} for n in range(5)))
     rabbit_stage.until(lambda: set(rabbit_stage.ns()) == set(range(5)))
     assert ANEW in rabbit_stage.log(consumer)

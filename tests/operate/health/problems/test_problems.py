@@ -15,7 +15,7 @@ from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.forked import Process
-from tests.operate.health.alert_receivers import HASTY, Webhook, webhook  # noqa: F401
+from tests.operate.health.alert_receivers import FAST_ALERTS_SCRIPT, Webhook, webhook  # noqa: F401
 from tests.operate.health.monitored_queues import check, consuming, publish
 from tests.project import Project, eventually
 
@@ -28,7 +28,7 @@ def edit(project: Project, module: str, old: str, new: str) -> None:
 
 @contextmanager
 def running(project: Project, *words: str) -> Iterator[Process]:
-    process = forked.start(["-c", project.prelude + HASTY, *words], project.folder, project.environment)
+    process = forked.start(["-c", project.prelude + FAST_ALERTS_SCRIPT, *words], project.folder, project.environment)
     try:
         yield process
     finally:
@@ -68,7 +68,7 @@ def test_dead_letters_name_their_error_and_end_when_they_are_dropped(local: Proj
     local.ok("declare", local.invites)
     with consuming(local) as consumer:
         publish(local, 14, 13, 14, 14)
-        eventually(lambda: local.look(local.invites).dead == 4, consumer)
+        eventually(lambda: local.broker_figures(local.invites).dead == 4, consumer)
         output = check(local, "problems", local.invites).out
         assert "every job fails" in output
         assert "4 dead letters, with 2 different errors, one of them 3 times" in output
@@ -94,7 +94,7 @@ def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Proj
     edit(local, "queues", "max_attempts=1", 'rate="1/m", limit_by=lambda event: event.email')
     with consuming(local) as consumer:
         publish(local, *range(100, 300))
-        eventually(lambda: local.look(local.invites).ready == 199, consumer)
+        eventually(lambda: local.broker_figures(local.invites).ready == 199, consumer)
         eventually(lambda: "one key floods it" in check(local, "queues").out, consumer)
         assert f"postroom peek {local.invites}" in check(local).out
         page = first_page(local)
@@ -137,7 +137,7 @@ def test_check_metrics_doctor_dashboard_and_alerts_show_the_same_problems(local:
     local.environment["POSTROOM_ALERTS"] = webhook.address
     with running(local, "process_queue", "--all") as consumer:
         publish(local, *[7, 13, 7] * 10)
-        eventually(lambda: local.empty(local.invites) and local.look(local.invites).delayed == 10, consumer)
+        eventually(lambda: local.empty(local.invites) and local.broker_figures(local.invites).delayed == 10, consumer)
         expected_texts = {
             (local.invites, "often-failing"): "33 % of its attempts fail: 10 of 30",
             (local.idle, "paused"): "for the migration",
@@ -183,7 +183,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
     project.environment["POSTROOM_ALERTS"] = webhook.address
     description = "no worker serves it, 1 job waiting, and this application has no function for it"
     with running(project, "process_queue", "--all") as consumer:
-        eventually(lambda: project.look(project.invites).consumers == 1, consumer)
+        eventually(lambda: project.broker_figures(project.invites).consumers == 1, consumer)
         eventually(lambda: f"PROBLEMS {level} - refund: {description}" in check(project).out, consumer)
         assert f"CONSUMERS {level} - refund: " in check(project, "consumers").out
         findings = [json.loads(line) for line in project.command("doctor", "--json").out.splitlines()]
