@@ -20,13 +20,31 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from statistics import median
-from typing import Self
+from typing import NamedTuple, Self
 
 from msgspec import Struct
 
 _CHANGED_ROWS = re.compile(r"(INSERT 0|UPDATE|DELETE|MERGE) [1-9]")
 _MODIFYING_WITH = re.compile(r"\s*WITH\b.*\(\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE | re.DOTALL)
 _ENCRYPTION_REQUEST_LENGTH = 8  # The server answers this request with a single byte.
+_IDLE = b"I"  # The status of a connection outside a transaction.
+
+# The types of the client's messages.
+_BIND = "B"
+_EXECUTE = "E"
+_PARSE = "P"
+_PASSWORD = "p"
+_QUERY = "Q"
+_SYNC = "S"
+_TERMINATE = "X"
+
+# The types of the server's messages.
+_COMMAND_COMPLETE = "C"
+_EMPTY_QUERY = "I"
+_ERROR = "E"
+_NOTIFICATION = "A"
+_PORTAL_SUSPENDED = "s"
+_READY_FOR_QUERY = "Z"
 
 
 class RoundTrip(Struct):
@@ -57,7 +75,7 @@ class PostgresProxy:
         self._trips: deque[RoundTrip] = deque()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
-        self._stop, self._stopped = socket.socketpair()
+        self._stop_sender, self._stop_receiver = socket.socketpair()
         self._threads = [threading.Thread(target=self._accept, daemon=True)]
         self._threads[0].start()
 
@@ -65,11 +83,11 @@ class PostgresProxy:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._stop.close()
+        self._stop_sender.close()
         for thread in self._threads:
             thread.join(10)
         self._listener.close()
-        self._stopped.close()
+        self._stop_receiver.close()
 
     def through(self, url: str) -> str:
         """Returns the server's URL with the port of this proxy."""
@@ -92,7 +110,7 @@ class PostgresProxy:
 
     def _accept(self) -> None:
         for number in itertools.count(1):
-            if self._stopped in select.select([self._listener, self._stopped], [], [])[0]:
+            if self._stop_receiver in select.select([self._listener, self._stop_receiver], [], [])[0]:
                 return
             thread = threading.Thread(target=self._serve, args=(self._listener.accept()[0], number), daemon=True)
             thread.start()
@@ -107,11 +125,11 @@ class PostgresProxy:
     def _forward(self, client: socket.socket, server: socket.socket, recorder: "_Recorder | None") -> None:
         answers: deque[tuple[float, bytes]] = deque()
         unsent = bytearray()  # a server that is answering a long pipeline may not be reading
-        sources = [client, server, self._stopped]
+        sources = [client, server, self._stop_receiver]
         while answers or server in sources:
             timeout = max(0.0, answers[0][0] - time.monotonic()) if answers else None
             ready = select.select(sources, [server] if unsent else [], [], timeout)[0]
-            if self._stopped in ready:
+            if self._stop_receiver in ready:
                 return
             if client in ready:
                 if not (data := client.recv(65536)):
@@ -141,6 +159,14 @@ def _round_trip_time(url: str) -> float:
         return median(timeit.repeat(lambda: connection.execute("SELECT"), number=1, repeat=200))
 
 
+class _Request(NamedTuple):
+    """A Query, Execute or Sync message that the server has not answered yet."""
+
+    kind: str
+    statement: str
+    trip: RoundTrip
+
+
 class _Recorder:
     """Follows the protocol of one connection, and appends its round trips to ``trips``."""
 
@@ -148,11 +174,12 @@ class _Recorder:
         self._number = number
         self._trips = trips
         self._application: str | None = None  # until the startup message
-        self._request_buffer, self._response_buffer = bytearray(), bytearray()
-        self._prepared: dict[bytes, str] = {}
-        self._bound = ""
+        self._request_buffer = bytearray()
+        self._response_buffer = bytearray()
+        self._prepared_statements: dict[bytes, str] = {}
+        self._bound_statement = ""
         self._trip: RoundTrip | None = None
-        self._pending: deque[tuple[str, str, RoundTrip]] = deque()  # each Query, Execute and Sync, with its statement
+        self._pending_requests: deque[_Request] = deque()
         self._has_run = self._has_written = False  # in the current transaction
 
     def record_request(self, data: bytes) -> None:
@@ -162,45 +189,45 @@ class _Recorder:
             return
         self._request_buffer += data
         for kind, fields in _messages(self._request_buffer):
-            if kind in "pX":  # a password, or Terminate
+            if kind in (_PASSWORD, _TERMINATE):
                 continue
             if self._trip is None:
                 self._trip = RoundTrip(self._number, self._application)
                 self._trips.append(self._trip)
-            if kind == "P":
-                self._prepared[fields[0]] = fields[1].decode()
-            elif kind == "B":
-                self._bound = self._prepared.get(fields[1], "")
-            elif kind in "QE":
-                statement = fields[0].decode() if kind == "Q" else self._bound
+            if kind == _PARSE:
+                self._prepared_statements[fields[0]] = fields[1].decode()
+            elif kind == _BIND:
+                self._bound_statement = self._prepared_statements.get(fields[1], "")
+            elif kind in (_QUERY, _EXECUTE):
+                statement = fields[0].decode() if kind == _QUERY else self._bound_statement
                 self._trip.statements.append(statement)
-                self._pending.append((kind, statement, self._trip))
-            elif kind == "S":
-                self._pending.append((kind, "", self._trip))
+                self._pending_requests.append(_Request(kind, statement, self._trip))
+            elif kind == _SYNC:
+                self._pending_requests.append(_Request(kind, "", self._trip))
 
     def record_response(self, data: bytes) -> None:
         if self._application is None:
             return
         self._response_buffer += data
         for kind, fields in _messages(self._response_buffer):
-            if kind != "A":  # a notification answers nothing
+            if kind != _NOTIFICATION:  # a notification answers nothing
                 self._trip = None
-            if not self._pending:
+            if not self._pending_requests:
                 continue
-            if kind in "CIs":  # a statement is complete, empty or suspended
+            if kind in (_COMMAND_COMPLETE, _EMPTY_QUERY, _PORTAL_SUSPENDED):
                 self._complete_statement(fields[0].decode())
-            elif kind == "E":
+            elif kind == _ERROR:
                 self._has_run = False
-            elif kind == "Z":
-                while (request := self._pending.popleft())[0] == "E":  # skipped after an error
+            elif kind == _READY_FOR_QUERY:
+                while (request := self._pending_requests.popleft()).kind == _EXECUTE:  # skipped after an error
                     pass
-                if fields[0] == b"I":
-                    self._end_transaction(request[2])
+                if fields[0] == _IDLE:
+                    self._end_transaction(request.trip)
 
     def _complete_statement(self, tag: str) -> None:
-        kind, statement, trip = self._pending[0]
-        if kind == "E":
-            self._pending.popleft()
+        kind, statement, trip = self._pending_requests[0]
+        if kind == _EXECUTE:
+            self._pending_requests.popleft()
         self._has_run = tag != "ROLLBACK"
         self._has_written |= bool(_CHANGED_ROWS.match(tag) or _MODIFYING_WITH.match(statement))
         if tag == "COMMIT":

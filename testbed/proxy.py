@@ -113,7 +113,8 @@ class _Pair:
     """The two sockets of a proxied connection, and the tasks that forward between them."""
 
     def __init__(self, client: Streams, upstream: Streams) -> None:
-        self._client, self._upstream = client, upstream
+        self._client = client
+        self._upstream = upstream
 
     def start(self, up: Direction, down: Direction) -> None:
         self.ended = asyncio.gather(

@@ -5,6 +5,7 @@ import socket
 import struct
 import threading
 
+FRAME_HEADER = struct.Struct(">BHI")
 METHOD = 1
 BASIC_DELIVER = struct.pack(">HH", 60, 60)
 CHANNEL_OPEN_OK = struct.pack(">HH", 20, 11)
@@ -65,9 +66,9 @@ class Swallower:
         has_dropped = False
         stream = source.makefile("rb")
         try:
-            while len(header := stream.read(7)) == 7:
-                kind, channel, size = struct.unpack(">BHI", header)
-                payload = stream.read(size + 1)
+            while len(header := stream.read(FRAME_HEADER.size)) == FRAME_HEADER.size:
+                kind, channel, size = FRAME_HEADER.unpack(header)
+                payload = stream.read(size + 1)  # includes the byte that ends the frame
                 if kind == METHOD:
                     muted_channels.discard(channel)
                     if self.swallowing and payload[:4] == BASIC_DELIVER:

@@ -81,7 +81,8 @@ class SimulatedDatabase:
     def _abandon(self, thread: Thread) -> None:
         if self._owner is thread:
             self._connection.execute("ROLLBACK")
-            self._owner, self._commit_callbacks = None, []
+            self._owner = None
+            self._commit_callbacks = []
             self._waiters.wake()
 
     # Joining a transaction

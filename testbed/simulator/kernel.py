@@ -62,12 +62,13 @@ class Thread(greenlet):
         self.kernel = process.kernel
         self.ident = next(self.kernel.idents)
         self.handle = handle or threading.Thread(daemon=True)
-        self.handle._ident, self.handle.simulated = self.ident, self
+        self.handle._ident = self.ident
+        self.handle.simulated = self
         self.error: type[BaseException] | None = None
         self.turn = 0  # the scheduler ignores entries of earlier turns
         self.has_ended = False
-        self.computed = 0.0  # seconds of CPU time
-        self.waited_for_gil = 0.0
+        self.cpu_seconds = 0.0
+        self.gil_wait_seconds = 0.0
         self.join_waiters = Waiters()
         self.gr_context = Context()
         self._function = function
@@ -89,7 +90,7 @@ class Thread(greenlet):
     def wake(self, delay: float = 0.0) -> None:
         kernel = self.kernel
         due_at = kernel.now + delay + kernel.chance.random() * LATENCY
-        heapq.heappush(kernel.run_queue, (due_at, next(kernel.entries), self, self.turn))
+        heapq.heappush(kernel.run_queue, (due_at, next(kernel.sequence_numbers), self, self.turn))
 
     def wait(self, condition: Callable[[], object], waiters: Waiters | None, seconds: float | None = None) -> bool:
         """Suspends this thread until ``condition()`` is true. Returns False if ``seconds`` pass first.
@@ -118,16 +119,16 @@ class Thread(greenlet):
 
     def sleep(self, seconds: float) -> None:
         """Always lets other threads run, even after decades of virtual time, when the clock has become coarse."""
-        self.wait(bool, None, max(seconds, 1e-7, math.ulp(self.kernel.now)))
+        self.wait(lambda: False, None, max(seconds, 1e-7, math.ulp(self.kernel.now)))
 
     def compute(self, seconds: float) -> None:
         """Uses ``seconds`` of CPU time. The threads of a process take turns, as under the GIL."""
         while seconds > 0:
             slice_seconds = min(seconds, TIME_SLICE)
             self.process.busy_until = max(self.process.busy_until, self.kernel.now) + slice_seconds
-            self.waited_for_gil += self.process.busy_until - self.kernel.now - slice_seconds
+            self.gil_wait_seconds += self.process.busy_until - self.kernel.now - slice_seconds
             self.sleep(self.process.busy_until - self.kernel.now)
-            self.computed += slice_seconds
+            self.cpu_seconds += slice_seconds
             seconds -= slice_seconds
 
     def suspend(self) -> None:
@@ -136,7 +137,8 @@ class Thread(greenlet):
         asyncio stores the running loop and task per native thread, which all greenlets share. So they are unset
         until this thread resumes.
         """
-        loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        loop = asyncio._get_running_loop()
+        hooks = sys.get_asyncgen_hooks()
         if loop is None:
             self.kernel.hub.switch()
             return
@@ -186,7 +188,7 @@ class Process:
         self.children: list[Process] = []  # until they are reaped
         self.on_exit: list[Callable[[], object]] = []
         self.exit_waiters = Waiters()
-        self.stopped: list[Thread] | None = None  # after SIGSTOP, the threads that are runnable
+        self.stopped_threads: list[Thread] | None = None  # after SIGSTOP, the threads that are runnable
         self.stdout = self.stderr = _Output(self)
         kernel.processes[self.pid] = self
         if parent is not None:
@@ -202,9 +204,9 @@ class Process:
         if self.status is not None:
             return
         if number == signal.SIGSTOP:
-            self.stopped = self.stopped or []
+            self.stopped_threads = self.stopped_threads or []
         elif number == signal.SIGCONT:
-            threads, self.stopped = self.stopped or [], None
+            threads, self.stopped_threads = self.stopped_threads or [], None
             for thread in threads:
                 thread.wake()
         elif callable(handler):
@@ -249,7 +251,7 @@ class Kernel:
         self.chance = Random(f"{seed} kernel")
         self.hub = getcurrent()
         self.run_queue: list[tuple[float, int, Thread, int]] = []
-        self.entries = itertools.count()
+        self.sequence_numbers = itertools.count()
         self.idents = itertools.count(1)
         self.pids = itertools.count(FIRST_PID)
         self.threads: dict[int, Thread] = {}
@@ -261,7 +263,8 @@ class Kernel:
 
     def run(self, first_process: Process, seconds: float) -> None:
         """Runs until ``first_process`` has exited. Raises TimeoutError after ``seconds`` of virtual time."""
-        run_queue, streams = self.run_queue, (sys.stdout, sys.stderr)
+        run_queue = self.run_queue
+        streams = (sys.stdout, sys.stderr)
         try:
             while first_process.status is None:
                 if not run_queue:
@@ -274,8 +277,8 @@ class Kernel:
                 if self.now > BOOT + seconds:
                     raise TimeoutError(f"the simulation has not ended after {seconds:g} virtual seconds")
                 thread.turn += 1
-                if process.stopped is not None:
-                    process.stopped.append(thread)
+                if process.stopped_threads is not None:
+                    process.stopped_threads.append(thread)
                 elif not thread.has_ended:
                     sys.stdout, sys.stderr = process.stdout, process.stderr
                     thread.switch()
@@ -312,7 +315,12 @@ class Kernel:
 
     def call_later(self, seconds: float, function: Callable[[], object]) -> None:
         """Calls ``function`` after ``seconds``, in the machine's first process, which no fault affects."""
-        Thread(self.processes[FIRST_PID], lambda: (current().sleep(seconds), function()))
+
+        def sleep_and_call() -> None:
+            current().sleep(seconds)
+            function()
+
+        Thread(self.processes[FIRST_PID], sleep_and_call)
 
     def write(self, process: Process, text: str) -> None:
         self.output.append((process, text))

@@ -35,7 +35,7 @@ def start(name: str, module: str, *arguments: str, **environment: str) -> Proces
 
 
 def _run_as_main(module: str) -> None:
-    """Does what ``runpy.run_module`` does, which fails on the loader that pytest gives to the modules of a plugin."""
+    """Runs a module. ``runpy.run_module`` would fail on the loader that pytest gives to the modules of a plugin."""
     spec = find_spec(module)
     if spec.submodule_search_locations is not None:
         spec = find_spec(f"{module}.__main__")
@@ -49,7 +49,8 @@ class Popen:
     def __init__(self, command: Sequence[str], pass_fds: Sequence[int] = (), **_: Any) -> None:
         module, *arguments = command[command.index("-m") + 1 :]
         self._process = start(module.rpartition(".")[2], module, *arguments)
-        self.pid, self.wait = self._process.pid, self._process.wait
+        self.pid = self._process.pid
+        self.wait = self._process.wait
         sockets.inherit(self._process, pass_fds)
 
     def __class_getitem__(cls, item: object) -> type:
@@ -74,7 +75,8 @@ def fork_executor(
     current().step("fork")
     name = "template" if request.template else "executor"
     copy = Process(original.kernel, name, main, original.parent, dict(original.environment))
-    copy.handlers, copy.dies_with_parent = dict(original.handlers), True
+    copy.handlers = dict(original.handlers)
+    copy.dies_with_parent = True
     sockets.inherit(copy, descriptors)
     sockets.by_descriptor[descriptors[0]].close_in(original)
     return channel

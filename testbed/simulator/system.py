@@ -48,7 +48,7 @@ def install(kernel: Kernel, seed: int) -> None:
         {
             time: {
                 "monotonic": lambda: kernel.now,
-                "thread_time": lambda: current().computed,
+                "thread_time": lambda: current().cpu_seconds,
                 "time": lambda: EPOCH - BOOT + kernel.now,
                 "sleep": lambda seconds: current().sleep(seconds),
             },
@@ -145,7 +145,7 @@ def _thread_times(kernel: Kernel, ident: int) -> process_usage.ThreadTimes | Non
         return None
     thread = kernel.threads[ident]
     # A thread that waits for the GIL wakes up at each switch interval.
-    return process_usage.ThreadTimes(thread.computed, 0.0, int(thread.waited_for_gil / sys.getswitchinterval()))
+    return process_usage.ThreadTimes(thread.cpu_seconds, 0.0, int(thread.gil_wait_seconds / sys.getswitchinterval()))
 
 
 def _socket_module() -> ModuleType:

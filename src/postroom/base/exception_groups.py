@@ -22,11 +22,11 @@ def members_of(error: BaseException) -> list[BaseException]:
     """Returns the exceptions in a group and in its nested groups, in their order, or else only the exception itself.
     A subclass of ``ExceptionGroup`` is not opened, because it names an error of its own."""
     members = []
-    unopened = [error]
-    while unopened:
-        member = unopened.pop()
+    pending_errors = [error]
+    while pending_errors:
+        member = pending_errors.pop()
         if type(member) is ExceptionGroup or type(member) is BaseExceptionGroup:
-            unopened += reversed(member.exceptions)
+            pending_errors += reversed(member.exceptions)
         else:
             members.append(member)
     return members

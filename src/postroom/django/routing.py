@@ -34,8 +34,8 @@ def atomic_for(model: type[Model]) -> Iterator[None]:
 
 
 def postroom_database() -> str:
-    """Returns the alias of the database to which the routers send the inbox and the outbox. That they only allow
-    these tables in another one does not show that it has them."""
+    """Returns the alias of the database to which the routers send writes to the inbox and the outbox. Returns the
+    default alias if the routers fail, or do not allow these tables there."""
     if not router.routers:
         return DEFAULT_DB_ALIAS
     inbox = apps.get_model("postroom", "inbox")

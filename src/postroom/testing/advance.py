@@ -21,8 +21,8 @@ TOLERANCE = 1e-6
 
 
 class Advance(Drain):
-    """Whenever nothing can run, it starts the schedules that are due, and then moves the clock to the next timer or
-    schedule. It stops at the end of the period. Running a job takes no time."""
+    """A drain that covers a period of time. Whenever nothing can run, it starts the schedules that are due, and then
+    moves the clock to the next timer or schedule. Running a job takes no time."""
 
     def __init__(
         self, broker: MemoryBroker, schedules: InlineSchedules, *, raises: bool, commit: Callable[[], None]

@@ -147,9 +147,9 @@ class _RunTimeSchedules:
 
         store = ScheduleStore()
         active = store.due(ScheduleState.ACTIVE, FOR_EVER, 1)
-        stalled = store.due(ScheduleState.STALLED, changed_at + RETRY_INTERVAL, 1)
+        stalled_schedules = store.due(ScheduleState.STALLED, changed_at + RETRY_INTERVAL, 1)
         times = [schedule.next.timestamp() for schedule, _ in active if schedule.next is not None]
-        times += [schedule.retry_at for schedule, _ in stalled if schedule.retry_at is not None]
+        times += [schedule.retry_at for schedule, _ in stalled_schedules if schedule.retry_at is not None]
         sweep_at = min(times, default=math.inf)
         if now < sweep_at:
             return sweep_at

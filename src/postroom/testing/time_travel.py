@@ -45,9 +45,9 @@ def _nested_freeze() -> Iterator[MoveTo]:
     from freezegun import freeze_time
 
     # Freezegun also stops the monotonic clock. If the test lets it tick, its jobs may rely on that to sleep.
-    before = time.monotonic()
+    started_at = time.monotonic()
     utc_now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC).replace(tzinfo=None)
     offset_minutes = round((datetime.datetime.now() - utc_now).total_seconds() / 60)
-    is_ticking = time.monotonic() != before
+    is_ticking = time.monotonic() != started_at
     with freeze_time(utc_now, tz_offset=datetime.timedelta(minutes=offset_minutes), tick=is_ticking) as clock:
         yield lambda moment: clock.move_to(datetime.datetime.fromtimestamp(moment, datetime.UTC))

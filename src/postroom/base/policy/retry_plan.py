@@ -24,9 +24,9 @@ class RetryPlan(Struct, frozen=True):
 
     def with_rule(self, rule: RetryRule) -> "RetryPlan":
         """Returns the plan with the options that the rule replaces. ``drop`` is left to the caller."""
-        merged = rule.with_defaults(RetryRule(self.max_attempts, self.backoff, retry_for=self.retry_for))
-        assert merged.backoff is not None
-        return RetryPlan(merged.max_attempts or UNLIMITED_ATTEMPTS, merged.backoff, merged.retry_for)
+        full_rule = rule.with_defaults(RetryRule(self.max_attempts, self.backoff, retry_for=self.retry_for))
+        assert full_rule.backoff is not None
+        return RetryPlan(full_rule.max_attempts or UNLIMITED_ATTEMPTS, full_rule.backoff, full_rule.retry_for)
 
     def exhausted_limit(self, headers: Mapping[str, Header]) -> str:
         """Returns the option that allows no retry after the attempt that starts with these headers, or "".

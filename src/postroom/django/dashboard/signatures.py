@@ -103,9 +103,9 @@ class JobSignature:
         """Returns the JSON data for the values of the fields. Raises WrongPayload."""
         if isinstance(self._definition.arguments, SingleArgument):
             return self._definition.arguments.payload((), arguments)
-        named = dict(arguments)
-        keywords = named.pop(self._find_keywords_name(), {})
-        return {**keywords, **named}
+        named_values = dict(arguments)
+        keywords = named_values.pop(self._find_keywords_name(), {})
+        return {**keywords, **named_values}
 
     def to_arguments(self, payload: Any) -> dict[str, Any]:
         """Returns the values of the fields for JSON data, and those of removed parameters. Raises WrongPayload."""
@@ -117,8 +117,8 @@ class JobSignature:
             return arguments
         names = {parameter.name for parameter in self._definition.parameters} - {keywords_name}
         keywords = dict(arguments)
-        named = {name: keywords.pop(name) for name in arguments if name in names}
-        return {**named, keywords_name: keywords}
+        named_values = {name: keywords.pop(name) for name in arguments if name in names}
+        return {**named_values, keywords_name: keywords}
 
     def _find_keywords_name(self) -> str:
         """Returns the name of the parameter ``**kwargs``, or an empty string."""

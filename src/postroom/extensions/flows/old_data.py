@@ -15,19 +15,19 @@ from .former_secrets import choices_to_reveal
 from .identity import Identity
 
 TIMER_MARGIN: Final = 86400
-"""Seconds by which a timer may arrive after its deadline. It looks like a start, so its flow must not be forgotten
-before then."""
+"""Seconds for which a finished flow is kept after its last deadline. A timer of release 0.2 looks like the event
+that starts a flow, so a late one would start a deleted flow again."""
 
 
 def has_function(source: StepSource, identity: Identity) -> bool:
-    """Returns whether a checkpoint may have called this function. Without a path, only its name and position
-    identify it."""
+    """Returns whether the checkpoint ``source`` may belong to the function ``identity``. If the checkpoint has no
+    path, or the function has no module, they cannot be compared, and count as a match."""
     return source.path in ("", identity.location) or not identity.has_module
 
 
 def has_arguments(source: StepSource, old_arguments: Any, arguments: Any) -> bool:
-    """Returns whether a checkpoint has the hash of ``old_arguments``, which are the ``arguments`` in the form that
-    release 0.2 has hashed. Their secrets may have been plain values then."""
+    """Returns whether the checkpoint ``source`` was recorded for ``arguments``. Release 0.2 hashed them in the form
+    ``old_arguments``. Secrets are also tried as plain values, which they may have been then."""
     if source.digest == _digest_of(old_arguments, {}):
         return True
     return any(source.digest == _digest_of(old_arguments, revealed) for revealed in choices_to_reveal(arguments))

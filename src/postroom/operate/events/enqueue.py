@@ -166,23 +166,23 @@ def _call_details(original: KeptCall, payload: Any) -> str:
     details = details_in(original.headers)
     definition = registry.find_calls(original.route)
     assert isinstance(definition, JobDefinition)
-    before = definition.arguments.named(original.payload)
-    after = definition.arguments.named(payload)
+    old_values = definition.arguments.named(original.payload)
+    new_values = definition.arguments.named(payload)
     unset = {
-        model: [name for name in names if _is_unedited(before, after, [*model.split("."), name])]
+        model: [name for name in names if _is_unedited(old_values, new_values, [*model.split("."), name])]
         for model, names in details.unset.items()
     }
     return msgspec.json.encode(structs.replace(details, unset=unset)).decode()
 
 
-def _is_unedited(before: Any, after: Any, path: list[str]) -> bool:
+def _is_unedited(old_value: Any, new_value: Any, path: list[str]) -> bool:
     """Compares the values at a path. If the JSON has an alias for a field, it compares the whole model."""
     for name in path:
-        if not (isinstance(before, dict) and isinstance(after, dict) and name in before):
+        if not (isinstance(old_value, dict) and isinstance(new_value, dict) and name in old_value):
             break
-        before = before[name]
-        after = after.get(name)
-    return bool(before == after)
+        old_value = old_value[name]
+        new_value = new_value.get(name)
+    return bool(old_value == new_value)
 
 
 def publish_typed(route: Route[Any], message: Message, options: PublishOptions, original: KeptCall | None) -> None:

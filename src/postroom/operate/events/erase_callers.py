@@ -33,8 +33,8 @@ def _with_parents(broker: Broker, queue: str, message: Message | None) -> Iterat
         if parent is None:
             return
         queue, flow_id = parent
-        stored = FlowStore(queue, broker).load(flow_id)
-        message = None if stored is None else stored.record.event
+        stored_flow = FlowStore(queue, broker).load(flow_id)
+        message = None if stored_flow is None else stored_flow.record.event
 
 
 def parent_flow(message: Message) -> tuple[str, str] | None:

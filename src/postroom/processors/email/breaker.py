@@ -19,26 +19,26 @@ PAUSE_FACTOR: Final = 3
 MAX_PAUSE: Final = 30.0
 """The most seconds between two probes, unless the provider asks for more."""
 MAX_REQUESTED_PAUSE: Final = 3600.0
-GIVE_WAY: Final = 1.0
+REPEAT_PROBE_DELAY: Final = 1.0
 """Seconds for which a mail that has failed in this outage leaves the next probe to another."""
 MAX_SUSPECTS: Final = 1000
 
 
 class MailerPaused(Exception):
-    """The mail must wait for ``seconds``, because of an outage that has ``lasted`` so many. With ``affects_all``, no
-    other mail of the mailer should be tried meanwhile."""
+    """The mail must wait for ``seconds``, because of an outage that began ``outage_seconds`` ago. With
+    ``affects_all``, no other mail of the mailer should be tried meanwhile."""
 
-    def __init__(self, reason: str, *, seconds: float, lasted: float, affects_all: bool) -> None:
+    def __init__(self, reason: str, *, seconds: float, outage_seconds: float, affects_all: bool) -> None:
         super().__init__(reason)
         self.seconds = seconds
-        self.lasted = lasted
+        self.outage_seconds = outage_seconds
         self.affects_all = affects_all
 
 
 @dataclass
 class _Outage:
-    """``probes`` has the ids of the mails that have begun its pauses. ``have_given_way`` has those of them that have
-    come back since the latest pause."""
+    """A period in which the provider refuses mails. ``probes`` has the ids of the mails whose failures started a
+    pause. ``deferred_probes`` has those that were deferred since the latest pause, so that another mail can probe."""
 
     began_at: float
     reason: str
@@ -47,11 +47,11 @@ class _Outage:
     paused_until: float = 0.0
     probes: set[str] = field(default_factory=set)
     latest_probe: str = ""
-    have_given_way: set[str] = field(default_factory=set)
+    deferred_probes: set[str] = field(default_factory=set)
 
-    def wait(self, now: float) -> MailerPaused:
+    def make_error(self, now: float) -> MailerPaused:
         seconds = max(0.0, self.paused_until - now)
-        return MailerPaused(self.reason, seconds=seconds, lasted=now - self.began_at, affects_all=True)
+        return MailerPaused(self.reason, seconds=seconds, outage_seconds=now - self.began_at, affects_all=True)
 
 
 class Breaker:
@@ -80,12 +80,12 @@ class Breaker:
             now = time.monotonic()
             if now < outage.paused_until:
                 if event_id != outage.latest_probe:  # That one is early only if somebody has asked for its retry.
-                    raise outage.wait(now) from outage.error
-            elif event_id in outage.probes and event_id not in outage.have_given_way:
-                outage.have_given_way.add(event_id)
-                lasted = now - outage.began_at
+                    raise outage.make_error(now) from outage.error
+            elif event_id in outage.probes and event_id not in outage.deferred_probes:
+                outage.deferred_probes.add(event_id)
+                outage_seconds = now - outage.began_at
                 raise MailerPaused(
-                    outage.reason, seconds=GIVE_WAY, lasted=lasted, affects_all=False
+                    outage.reason, seconds=REPEAT_PROBE_DELAY, outage_seconds=outage_seconds, affects_all=False
                 ) from outage.error
 
     @contextmanager
@@ -105,7 +105,7 @@ class Breaker:
     def trip(self, event_id: str, failure: Failure, error: Exception, *, is_probe: bool) -> MailerPaused:
         """Begins a pause, unless the mail was already on its way when the present one began. Returns the error for
         the mail."""
-        reason = name_error(error, failure)
+        reason = format_reason(error, failure)
         with self._lock:
             now = time.monotonic()
             outage = self._outage
@@ -116,18 +116,18 @@ class Breaker:
                 outage.reason = reason
                 outage.error = error
             else:
-                return outage.wait(now)
+                return outage.make_error(now)
             requested_pause = min(failure.retry_after or 0.0, MAX_REQUESTED_PAUSE)
             outage.paused_until = now + max(outage.pause, requested_pause)
             outage.probes.add(event_id)
             outage.latest_probe = event_id
-            outage.have_given_way.clear()
-            pause = outage.wait(now)
+            outage.deferred_probes.clear()
+            pause = outage.make_error(now)
         log.warning("a mailer's mails wait for %.0f s: %s", pause.seconds, reason)
         return pause
 
 
-def name_error(error: Exception, failure: Failure) -> str:
-    """Returns the provider's words behind the name of the exception, as Postroom shows any other error."""
+def format_reason(error: Exception, failure: Failure) -> str:
+    """Returns ``ExceptionName: reason``, the format in which Postroom shows any other error."""
     prefix = f"{type(error).__name__}: "
     return prefix + failure.reason.removeprefix(prefix)

@@ -204,12 +204,12 @@ def _describe_exception(error: BaseException, source: Source) -> Failure:
 
 def _find_network_error(error: BaseException) -> OSError | None:
     """Returns the error of the socket or of TLS that an HTTP client has wrapped."""
-    seen: list[BaseException] = []
+    seen_errors: list[BaseException] = []
     current: BaseException | None = error
-    while current is not None and current not in seen:
+    while current is not None and current not in seen_errors:
         if isinstance(current, OSError) and _package_of(type(current)) in ("builtins", "socket", "ssl", "http"):
             return current
-        seen.append(current)
+        seen_errors.append(current)
         current = current.__cause__ or current.__context__
     return None
 

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple, NoReturn
 
 from postroom import Bury
 
-from .breaker import Breaker, MailerPaused, name_error
+from .breaker import Breaker, MailerPaused, format_reason
 from .causes import Cause
 from .connections import Receipt, RecipientRefused, create_connection
 from .failures import Failure, describe_error
@@ -95,7 +95,8 @@ class Mailer:
             assert self._refusal is not None
             reason, error, since = self._refusal
             # Another worker may have the connections, and can send the mail.
-            raise MailerPaused(reason, seconds=0.0, lasted=time.monotonic() - since, affects_all=False) from error
+            outage_seconds = time.monotonic() - since
+            raise MailerPaused(reason, seconds=0.0, outage_seconds=outage_seconds, affects_all=False) from error
 
     def _send_once(self, mail: Mail, attempt: _Attempt) -> Receipt:
         connection = attempt.lease.connection
@@ -151,7 +152,7 @@ class Mailer:
         since = time.monotonic()
         if self._refusal is not None and self._refusal.since > self._succeeded_at:
             since = self._refusal.since
-        self._refusal = _Refusal(name_error(error, failure), error, since)
+        self._refusal = _Refusal(format_reason(error, failure), error, since)
         self._pool.stop_growing(attempt.lease)
         raise _Resend(is_counted=False)
 

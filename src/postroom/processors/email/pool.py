@@ -46,7 +46,7 @@ class ConnectionPool:
         self._throttle = throttle
         self._changed = threading.Condition()
         self._waiting: list[Lease] = []
-        self._granted: list[Lease] = []
+        self._leases: list[Lease] = []
         self._idle: dict[Connection, float] = {}  # with the time of its last use, the latest at the end
         self._idle_timer: threading.Timer | None = None
         self._opened_count = 0  # since a connection was last lost or closed
@@ -62,7 +62,7 @@ class ConnectionPool:
             self._waiting.append(lease)
             try:
                 while delay := self._try_to_grant(lease):
-                    is_shut_out = not self._granted and not self._has_room()
+                    is_shut_out = not self._leases and not self._has_room()
                     if is_shut_out and time.monotonic() - began_at >= PATIENCE:
                         raise NoConnection
                     self._changed.wait(min(delay, POLL_INTERVAL))
@@ -79,19 +79,19 @@ class ConnectionPool:
             return delay
         if self._idle:
             lease.connection, _ = self._idle.popitem()
-        self._granted.append(lease)
+        self._leases.append(lease)
         return 0.0
 
     def _has_room(self) -> bool:
         if self._idle:
             return True
-        opening_count = sum(lease.connection is None for lease in self._granted)
+        opening_count = sum(lease.connection is None for lease in self._leases)
         if opening_count >= max(1, self._opened_count):
             return False
         if self._limit == math.inf:
             return True
         seconds = time.monotonic() - self._refused_at
-        return seconds >= GROWTH_INTERVALS[0] and len(self._granted) < self._limit + seconds // self._growth_interval
+        return seconds >= GROWTH_INTERVALS[0] and len(self._leases) < self._limit + seconds // self._growth_interval
 
     def opened(self, lease: Lease, connection: Connection) -> None:
         """Adds the connection that the holder of the lease has opened."""
@@ -111,7 +111,7 @@ class ConnectionPool:
 
     def has_other_connections(self, lease: Lease) -> bool:
         with self._changed:
-            return any(other.connection is not None and other is not lease for other in self._granted)
+            return any(other.connection is not None and other is not lease for other in self._leases)
 
     def stop_growing(self, lease: Lease) -> None:
         """Keeps the pool at its size without this lease for a while, because the server has refused it."""
@@ -121,8 +121,8 @@ class ConnectionPool:
             interval = now - self._refused_at
             self._growth_interval = shortest if interval > 2 * longest else min(max(shortest, 2 * interval), longest)
             self._refused_at = now
-            self._granted.remove(lease)
-            self._limit = len(self._granted) + len(self._idle)
+            self._leases.remove(lease)
+            self._limit = len(self._leases) + len(self._idle)
             if not self._limit:
                 self._growth_interval = min(self._growth_interval, MAX_SHUT_OUT_INTERVAL)
 
@@ -133,8 +133,8 @@ class ConnectionPool:
     def release(self, lease: Lease) -> None:
         """Ends the lease, and keeps its connection for the next mail if it has one."""
         with self._changed:
-            if lease in self._granted:
-                self._granted.remove(lease)
+            if lease in self._leases:
+                self._leases.remove(lease)
             if lease.connection is not None:
                 self._idle[lease.connection] = time.monotonic()
                 self._start_idle_timer()

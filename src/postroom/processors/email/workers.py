@@ -122,7 +122,7 @@ def _send(mail: Mail) -> Receipt:
             delay = max(delay, min(DELAY_SHARE * (waited - SHORT_WAIT), MAX_DELAY))
         delay = math.ceil(10 * delay) / 10  # for the log
         may_hold = pause.affects_all and not is_shared_queue
-        raise Outage(str(pause), after=delay, lasted=pause.lasted, hold=may_hold) from pause.__cause__
+        raise Outage(str(pause), after=delay, lasted=pause.outage_seconds, hold=may_hold) from pause.__cause__
 
 
 def _load_stored_mail(key: int) -> Mail:

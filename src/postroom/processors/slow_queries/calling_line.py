@@ -18,6 +18,7 @@ from asgiref.sync import SyncToAsync
 
 from .collect import MeasuredQuery
 
+_REQUEST_HANDLERS = "/django/core/handlers/"  # Their callers are not responsible for a query.
 _CALL_ID = "task_context"
 """The local variable that is the same object in the awaiting frame of a call and in its frame on the thread."""
 
@@ -27,10 +28,9 @@ def record_calling_line(query: MeasuredQuery) -> None:
     empty if Django or a library makes the query without being called by the application."""
     threaded_call = None
     for frame, _ in walk_stack(sys._getframe()):
-        line = _application_line(frame)
-        if line is None:
+        if _REQUEST_HANDLERS in frame.f_code.co_filename:
             break
-        if line:
+        if line := _application_line(frame):
             query.line = line
             break
         if threaded_call is None and frame.f_code.co_qualname == "SyncToAsync.thread_handler":
@@ -52,18 +52,20 @@ def _record_awaiting_line(query: MeasuredQuery, call_id: object) -> None:
 def _line_that_awaits(task: "asyncio.Task[Any]", call_id: object) -> str:
     """Follows what the task awaits, and returns the application's last line on the way to the call, or ""."""
     pending: list[tuple[Any, str]] = [(task, "")]
-    visited = set()  # Tasks may await each other.
+    visited_ids = set()  # Tasks may await each other.
     while pending:
         awaitable, line = pending.pop()
-        if id(awaitable) in visited:
+        if id(awaitable) in visited_ids:
             continue
-        visited.add(id(awaitable))
+        visited_ids.add(id(awaitable))
         frame = getattr(awaitable, "cr_frame", None) or getattr(awaitable, "ag_frame", None)
         if frame is not None:
             if frame.f_code is SyncToAsync.__call__.__code__ and frame.f_locals.get(_CALL_ID) is call_id:
                 return line
-            inner_line = _application_line(frame)
-            line = "" if inner_line is None else inner_line or line
+            if _REQUEST_HANDLERS in frame.f_code.co_filename:
+                line = ""
+            elif inner_line := _application_line(frame):
+                line = inner_line
         pending += [(inner, line) for inner in _awaited_by(awaitable)]
     return ""
 
@@ -78,15 +80,15 @@ def _awaited_by(awaitable: Any) -> list[Any]:
     if isinstance(awaitable, asyncio.Future):
         return list(getattr(awaitable, "_children", ()))  # those of ``gather``
     # The iterators behind ``async for`` and ``await future`` have no attribute for what they wrap.
-    wrapped = gc.get_referents(awaitable)
-    return [inner for inner in wrapped if isinstance(inner, AsyncGeneratorType | asyncio.Future)]
+    referents = gc.get_referents(awaitable)
+    return [inner for inner in referents if isinstance(inner, AsyncGeneratorType | asyncio.Future)]
 
 
-def _application_line(frame: FrameType) -> str | None:
-    """Returns the frame's line as text, "" if it belongs to a library, and None in Django's request handlers."""
+def _application_line(frame: FrameType) -> str:
+    """Returns the frame's line as text, or "" if it belongs to a library."""
     file = _application_path(frame.f_code.co_filename)
     if not file:
-        return file
+        return ""
     function = frame.f_code.co_qualname.partition(".<locals>")[0]  # not that of a comprehension in it
     return f"{file}:{frame.f_lineno} in {function}"
 
@@ -98,11 +100,8 @@ _LIBRARIES = tuple(
 
 
 @lru_cache(10_000)
-def _application_path(file: str) -> str | None:
-    """Returns a source file's path relative to ``sys.path``, or "" if it belongs to a library. Returns None for
-    Django's request handlers, where the search of the stack ends."""
-    if "/django/core/handlers/" in file:
-        return None
+def _application_path(file: str) -> str:
+    """Returns a source file's path relative to ``sys.path``, or "" if it belongs to a library."""
     if file.startswith(_LIBRARIES) or "/site-packages/" in file or "/dist-packages/" in file:
         return ""
     folders = [folder for folder in sys.path if folder and file.startswith(f"{folder}/")]

@@ -20,7 +20,7 @@ def arguments_for_call(result: "TaskResult[Any, Any]") -> tuple[Sequence[Any], d
 
 
 def call_with_copies(task: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Does what ``task.call`` does, for the arguments of a result."""
+    """Calls the task with copies of the arguments, and returns its return value."""
     if task.takes_context:
         own_args, own_kwargs = arguments_for_call(args[0].task_result)
         return task.call(*own_args, **own_kwargs)

@@ -23,8 +23,8 @@ def diagnose_shared_tasks() -> Iterator[Finding]:
     paths_by_queue: dict[str, list[str]] = {}
     for task in _imported_tasks():
         name = queue_for(task.backend, task.queue_name, task.priority)
-        shared = task_queues.get(name)
-        if shared is not None and shared.backend.queue_per_task and own_queue(task.module_path) is None:
+        shared_queue = task_queues.get(name)
+        if shared_queue is not None and shared_queue.backend.queue_per_task and own_queue(task.module_path) is None:
             paths_by_queue.setdefault(name, []).append(task.module_path)
     for name, paths in sorted(paths_by_queue.items()):
         tasks = ", ".join(sorted(paths))
