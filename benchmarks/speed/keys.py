@@ -121,6 +121,9 @@ def _compare_rates(result: Result, broker: str, shapes: dict[str, tuple[dict[str
             if "baseline" in runs:
                 ratio = median(map(truediv, runs["this"], runs["baseline"]))
                 result.aim_at_least(f"{shape}, {job}, to baseline", ratio, goal if options else LEVEL)
+    if shapes == SHAPES:
+        limited, ordered = (result.figures[f"1000 {kind} keys, 10 ms"]["this"] for kind in ("limited", "ordered"))
+        result.aim_at_least("limited_to_ordered", limited / ordered, 0.9)
 
 
 def _rate(broker: str, source: object, options: dict[str, Any], backlog: int, keys: int, seconds: float) -> float:

@@ -10,6 +10,7 @@ from .workloads import (
     Workload,
     add_removals,
     batches,
+    crowd_slots,
     tasks,
     vary_execution,
     vary_keys,
@@ -166,6 +167,8 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
         vary_keys(workload, Random(f"{seed} keys {workload.queue}"))
     for workload in plan.workloads:
         vary_limits(workload, Random(f"{seed} limits {workload.queue}"), has_lines=broker != "rabbitmq")
+        if workload.queue == "limited" and broker != "rabbitmq" and Random(f"{seed} crowded").random() < 0.4:
+            crowd_slots(workload)
     if (of_tasks := Random(f"{seed} tasks 5")).random() < 0.3:
         plan.workloads += tasks(of_tasks)
     plan.streams = broker != SIMULATED and Random(f"{seed} streams 10").random() < 0.4

@@ -305,6 +305,19 @@ def vary_limits(workload: Workload, chance: Random, has_lines: bool) -> None:
         workload.total_limit = chance.choice((None, 3))
 
 
+def crowd_slots(workload: Workload) -> None:
+    """Lets more of a limited workload's quick events start than there are slots, so that they are sent ahead to the
+    executors, while their keys are paused and their limits change."""
+    workload.limit_by_key = True
+    workload.fair = False
+    workload.total_limit = workload.prefetch = None
+    workload.keys = 8
+    workload.concurrency = 2
+    workload.together = (2, 4, 8)
+    workload.work = (0.005, 0.01, 0.02) * 10 + (1.5,)
+    workload.changing = 0.4
+
+
 def add_removals(workload: Workload) -> None:
     """Lets the operator remove events, and sees to it that some of them wait or are dead letters."""
     if workload.unique:  # a bystander would vanish with the event that has replaced it

@@ -35,10 +35,10 @@ def event(key: str | int = "") -> InFlightEvent:
 
 def test_a_higher_rate_applies_at_once(clock: Clock) -> None:
     limits = RateLimits(Throttle(interval=17_280))
-    assert limits.start_next([event()], [], []) is not None
+    assert limits.start_next([event()], [], [])
     limits.change(Throttle(interval=0.6))
     clock.now += 0.6
-    assert limits.start_next([event()], [], []) is not None
+    assert limits.start_next([event()], [], [])
 
 
 def test_a_reload_keeps_the_wait_of_a_rate_that_was_changed_and_changed_back(clock: Clock) -> None:
@@ -50,39 +50,38 @@ def test_a_reload_keeps_the_wait_of_a_rate_that_was_changed_and_changed_back(clo
     limits.count_start(event())
     limits.change(Throttle(interval=10))
     clock.now += 5
-    assert limits.start_next([event()], [], []) is None
+    assert limits.start_next([event()], [], []) == []
     clock.now += 5
-    assert limits.start_next([event()], [], []) is not None
+    assert limits.start_next([event()], [], [])
 
 
 def test_foreign_events_whose_keys_are_not_text_share_one_limit(clock: Clock) -> None:
     limits = RateLimits(Throttle(at_once=1, by_key=True))
-    assert limits.start_next([event(8)], [event(7)], []) is None
-    assert limits.start_next([event("8")], [event(7)], []) is not None
+    assert limits.start_next([event(8)], [event(7)], []) == []
+    assert limits.start_next([event("8")], [event(7)], [])
 
 
 def test_an_executor_that_starts_late_gets_no_further_events(clock: Clock) -> None:
     """Or all of them would start when it goes on."""
     limits = RateLimits(Throttle(interval=0.01))
-    late = limits.start_next([event()], [], [])
-    assert late is not None
+    (late,) = limits.start_next([event()], [], [])
     for _ in range(20):
         clock.now += 0.01
-        assert limits.start_next([event()], [late], [late]) is None
+        assert limits.start_next([event()], [late], [late]) == []
     clock.now += 0.01
-    assert limits.start_next([event()], [late], []) is not None
-    assert limits.start_next([event()], [late], []) is None
+    assert limits.start_next([event()], [late], [])
+    assert limits.start_next([event()], [late], []) == []
 
 
 def test_an_event_that_becomes_due_right_after_it_was_refused_is_tried_again(clock: Clock) -> None:
     """Nothing else may happen that makes the consumer look at the queue."""
     limits, waiting = RateLimits(Throttle(interval=1.0)), [event()]
-    assert limits.start_next([event()], [], []) is not None
+    assert limits.start_next([event()], [], [])
     clock.now += 0.9
-    assert limits.start_next(waiting, [], []) is None
+    assert limits.start_next(waiting, [], []) == []
     clock.now += 0.2
     assert limits.due_in(waiting) == 0
-    assert limits.start_next(waiting, [], []) is not None
+    assert limits.start_next(waiting, [], [])
 
 
 def test_one_slow_event_sends_no_others_away(clock: Clock) -> None:
@@ -154,7 +153,7 @@ def test_a_suspect_counts_for_the_rate_and_waits_for_it_a_moment(clock: Clock) -
     limits = RateLimits(Throttle(interval=0.5))
     limits.count_start(event())
     assert not limits.has_room(event(), [])
-    assert limits.start_next([event()], [], []) is None
+    assert limits.start_next([event()], [], []) == []
     clock.now += 0.5
     assert limits.has_room(event(), [])
     slow = RateLimits(Throttle(interval=3600))

@@ -47,6 +47,9 @@ class Gate:
     """Whether an event may have to wait although a slot is free."""
     sends_ahead = True
     """Whether an executor may get more events than it can run at a time."""
+    fills_slots_first = False
+    """Whether events are sent one by one while a slot is free. Limits may let only a few start, and these must not
+    end up behind each other."""
     has_rate = False
     """Whether each start delays later ones."""
     owns_keys = False

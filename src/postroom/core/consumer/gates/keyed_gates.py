@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Final
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.key_rules import TENANT, Throttle
+from postroom.base.policy.key_rules import TENANT, UNIQUE, Throttle
 from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport, most_frequent_key
 from postroom.base.policy.verdict import RescheduleVerdict
 from postroom.base.wire import headers as h
@@ -64,7 +64,8 @@ class KeyedGate(Gate):
         else:
             self._limits.change(throttle)
         self.delays_starts = self._order is not None or throttle is not None
-        self.sends_ahead = throttle is None  # Events that are sent ahead would count as running.
+        self.sends_ahead = throttle is None
+        self.fills_slots_first = throttle is not None
         self.has_rate = self._has_run_time_rate or (declaration.keys is not None and declaration.keys.has_rate)
 
     def _find_order(self, event: InFlightEvent) -> KeyOrder | None:
@@ -87,19 +88,21 @@ class KeyedGate(Gate):
     # Starts
 
     def take(self, max_events: int, executor_events: FindExecutorEvents) -> tuple[list[InFlightEvent], float | None]:
-        """Removes and returns the next events that may start. If the queue has limits, that is one event at most."""
+        """Removes and returns the next events that may start. One that is sent ahead counts as running."""
         if self._limits is None:
             return super().take(max_events, executor_events)
         queue = self._queue
-        if not queue.room_beside_suspects(max_events):
+        max_events = queue.room_beside_suspects(max_events if self.sends_ahead else 1)
+        if not max_events:
             return [], None
         running, unstarted = executor_events(queue.name)
         # Suspects count as running, so that there will be room for them.
-        event = self._limits.start_next(queue.waiting, chain(running, *queue.suspects.groups), unstarted)
-        if event is None:
+        events = self._limits.start_next(queue.waiting, chain(running, *queue.suspects.groups), unstarted, max_events)
+        if not events:
             return [], self._limits.due_in(queue.waiting)
-        queue.waiting.take_out_of_turn(event)
-        return [event], None
+        for event in events:
+            queue.waiting.take_out_of_turn(event)
+        return events, None
 
     def has_room_for(self, suspects: Sequence[InFlightEvent], executor_events: Iterable[InFlightEvent]) -> bool:
         if self._limits is None:
@@ -237,6 +240,14 @@ class BrokerLines(KeyedGate):
 
     stores_retries = True
     returns_in_place = True
+
+    def change(self, declaration: QueueDeclaration) -> None:
+        """Lets limited events wait in an executor, because the broker has counted them already, and recalls them if
+        their limits change. An event with a rate must start on time, and a unique one may yet be replaced."""
+        super().change(declaration)
+        rules = declaration.keys
+        if rules is not None and not self.has_rate and UNIQUE not in rules.key_headers:
+            self.sends_ahead = True
 
     def receive(self, event: InFlightEvent) -> None:
         """Takes a delivered event, from whose limits it learns of the rates that are set at run time."""

@@ -86,11 +86,15 @@ class RateLimits:
         return min(MAX_PREFETCH, slots + int(MAX_HOLD / interval))
 
     def start_next(
-        self, waiting: Iterable[InFlightEvent], running: Iterable[InFlightEvent], unstarted: Iterable[InFlightEvent]
-    ) -> InFlightEvent | None:
-        """Returns the oldest waiting event that may start now, if any, and counts it as started. ``running`` are the
-        events in executors, and ``unstarted`` those of them that have not begun. An unstarted event blocks its key,
-        because a busy machine could otherwise start several at the same moment."""
+        self,
+        waiting: Iterable[InFlightEvent],
+        running: Iterable[InFlightEvent],
+        unstarted: Iterable[InFlightEvent],
+        max_events: int = 1,
+    ) -> list[InFlightEvent]:
+        """Returns the oldest waiting events that may start now, and counts them as started. With a rate,
+        ``max_events`` must be 1. ``running`` are the events in executors, and ``unstarted`` those of them that have
+        not begun. An unstarted event blocks its rate, because a busy machine could otherwise start several at once."""
         now = self._checked_at = time.monotonic()
         has_rate = bool(self._next_starts)
         if has_rate:
@@ -100,16 +104,21 @@ class RateLimits:
                     next_check = now + min(UNSTARTED_INTERVAL, interval)
                     self._next_starts[pace] = max(self._next_starts.get(pace, 0.0), next_check)
         running_counts = self._count_by_line(running)
+        started_events: list[InFlightEvent] = []
         for event in waiting:
             headers = event.delivery.message.headers
             if h.DEADLINE in headers and self._paces(event) and h.has_expired(headers, time.time()):
-                return event  # Its executor only drops it.
+                return [*started_events, event]  # Its executor only drops it.
             if not self._is_below_limits(event, running_counts):
                 continue
             if not has_rate or self._next_start(event) <= now:
                 self.count_start(event)
-                return event
-        return None
+                started_events.append(event)
+                if len(started_events) == max_events:
+                    break
+                for line, _ in self._lines(event):
+                    running_counts[line] += 1
+        return started_events
 
     def count_start(self, event: InFlightEvent) -> None:
         """Counts the event's start against the rate limits."""

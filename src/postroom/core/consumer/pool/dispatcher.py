@@ -259,6 +259,8 @@ class Dispatcher:
         best_offer = max(reversed(offers), key=attrgetter("merit"))
         # A few events are spread over the executors, so that none is idle while another has several.
         max_events = min(best_offer.room, math.ceil(len(queue.waiting) / len(offers)))
+        if best_offer.new_slots and queue.gate.fills_slots_first:
+            max_events = 1
         events, due_in = queue.gate.take(max_events, self._find_sent_events)
         if not events:
             if due_in is not None:

@@ -110,7 +110,7 @@ class SessionListener:
         log.warning("%s is paused; to resume: postroom resume %s", queue, queue)
         self._holds.forget(self._queues[queue])
         self._subscriptions.note_paused(self._queues[queue])
-        self._settlement.give_back(self._queues[queue].withdraw())
+        self.on_recall(queue, lambda _: True)
 
     def on_hold(self, queue: str, seconds: float) -> None:
         self._subscriptions.note_paused(self._queues[queue])
