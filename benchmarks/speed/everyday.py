@@ -7,21 +7,27 @@ invitations arrive at once. Every system gets the same calls, and a row runs onl
 - ``small``: it has ``--memory 512MB``. That leaves no room for jobs of unknown size, so its goal counts the waits
   from when each ordinary kind has ended once.
 - ``large``: the application takes 3 s and 200 MB to import, and cannot be forked.
+- ``seeds`` runs only when it is named. The longest wait is that of the slowest kind, and depends much on the seed. So
+  this row enqueues that kind alone, for many seeds at once with a worker each, on this source and the last release.
 
 A wait lasts from the call that enqueues an ordinary job to the job's start. The burst lasts from the enqueue of the
 first invitation to the end of the last. Memory is the largest PSS of all of a system's processes.
 """
 
 import time
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
 
-from benchmarks.apps.everyday.traffic import INVITE, ORDINARY, plan
+from benchmarks.apps.everyday.traffic import INVITE, ORDINARY, SLOWEST, plan
 from testbed import processes
 from testbed.rabbit import RabbitNode
+from testbed.releases import RELEASES
 from testbed.result import Result, progress
-from testbed.scene import Scene, scene
-from testbed.waiting import TIMEOUT
+from testbed.scene import PRODUCT, ROOT, Scene, scene
+from testbed.waiting import TIMEOUT, eventually
 
-from .bench import CORES, PYTHON, Figures, python_version, rounded
+from .bench import CORES, PYTHON, Figures, python_version, rounded, source_of
 
 APP = "benchmarks.apps.everyday"
 TUNED_THREADS = 256
@@ -33,7 +39,9 @@ ROWS = {
     "plain": {"dramatiq": DRAMATIQ, "postroom": WORKER, "dramatiq tuned": TUNED_DRAMATIQ},
     "small": {"postroom": f"{WORKER} --memory 512MB"},
     "large": {"postroom": WORKER, "dramatiq tuned": TUNED_DRAMATIQ},
+    "seeds": {},
 }
+SEEDS = range(1, 16)
 
 SECONDS, INVITATIONS = 60.0, 300
 SHORT_SECONDS, SHORT_INVITATIONS = 2.0, 10
@@ -53,9 +61,12 @@ def run(short: bool = False, row: str | None = None) -> Result:
     """The short form only shows that ``postroom worker`` runs two seconds of the traffic."""
     result = Result("everyday")
     result.note(python=python_version(PYTHON))
+    if row == "seeds":
+        _compare_seeds(result)
+        return result
     with RabbitNode() as node:
-        for name in ROWS:
-            if row not in (None, name):
+        for name, contenders in ROWS.items():
+            if row not in (None, name) or not contenders:
                 continue
             if short:
                 figures = _measure(node, name, "postroom", seconds=SHORT_SECONDS, invitations=SHORT_INVITATIONS)
@@ -81,6 +92,31 @@ def _compare(result: Result, node: RabbitNode, row: str) -> None:
         result.aim_at_most("small_longest_warm_wait_ms", measured["postroom"]["longest_warm_ms"], LONGEST_WAIT_MS)
     else:
         result.aim_at_most("large_memory_to_tuned", ratio_to("dramatiq tuned", "mb"), MEMORY_TO_TUNED)
+
+
+def _compare_seeds(result: Result) -> None:
+    with source_of(RELEASES[-1]) as released_source:
+        waits = {"this": _longest_waits(PRODUCT), "release": _longest_waits(released_source)}
+    medians = {side: median(milliseconds) for side, milliseconds in waits.items()}
+    result.note(longest_ms=waits, median_ms=medians)
+    result.aim_at_most("longest_to_release", medians["this"] / medians["release"], 1.0)
+
+
+def _longest_waits(source: Path) -> list[int]:
+    """Returns the most milliseconds that a call of the slowest kind has waited, for each seed, on SQLite."""
+    variables = {"SYSTEM": "postroom", "LARGE": "", "PYTHONPATH": f"{source}:{ROOT}"}
+    with ExitStack() as stack:
+        scenes = {seed: stack.enter_context(scene("sqlite")) for seed in SEEDS}
+        for seed, here in scenes.items():
+            here.start_program(PYTHON, "-m", *WORKER.split(), **variables)
+            here.start_program(PYTHON, "-m", APP, str(SECONDS), "0", str(seed), SLOWEST, **variables)
+        call_count = sum(call.job == SLOWEST for seed in SEEDS for call in plan(SECONDS, 0, seed))
+        eventually(
+            lambda: sum(len(_waits(here, SLOWEST)) for here in scenes.values()) == call_count,
+            "not every call has started",
+            timeout=SECONDS + TIMEOUT,
+        )
+        return [round(_waits(here, SLOWEST)[-1]) for here in scenes.values()]
 
 
 def _measure(node: RabbitNode, row: str, contender: str, *, seconds: float, invitations: int) -> Figures:

@@ -35,14 +35,15 @@ ORDINARY = {
     "report": Kind(rate=0.1, cpu=1.5, wait=0.2),
     "model": Kind(rate=1, cpu=0.005, wait=8),
 }
+SLOWEST = "model"
 INVITE = "invite"
 PING = "ping"
 """This job only shows that the worker is ready."""
 
 
-def plan(seconds: float, invitations: int) -> list[Call]:
-    """Returns the same calls every time. Ordinary jobs arrive at random, and all invitations at half time."""
-    generator = random.Random(SEED)
+def plan(seconds: float, invitations: int, seed: int = SEED) -> list[Call]:
+    """Returns the same calls for each seed. Ordinary jobs arrive at random, and all invitations at half time."""
+    generator = random.Random(seed)
     calls = [Call(at=seconds / 2, job=INVITE, cpu=0.003, wait=1.0)] * invitations
     for name, kind in ORDINARY.items():
         at = generator.expovariate(kind.rate)

@@ -131,3 +131,20 @@ def test_until_a_job_has_ended_a_full_queue_gets_a_slot_each_second():
     for tenth in range(52):
         rule.tick(tenth / 10, tenth / 10, rule.limit)
     assert rule.limit == 13
+
+
+@pytest.mark.parametrize(("jobs", "succeeded", "limit"), [(1, True, 13), (1, False, 8), (8, True, 8)])
+def test_only_a_failure_or_a_whole_round_ends_the_growth_of_a_new_queue(jobs, succeeded, limit):
+    rule = ConcurrencyLimit()
+    rule.ended(0, 1, jobs, succeeded=succeeded)
+    for second in range(6):
+        rule.tick(second, second, rule.limit)
+    assert rule.limit == limit
+
+
+def test_a_new_queue_that_has_needed_more_slots_doubles_after_its_first_round():
+    rule = ConcurrencyLimit()
+    for second in range(2):
+        rule.tick(second, second, 8)
+    rule.ended(10, 8, 9, succeeded=True)
+    assert rule.limit == 18

@@ -84,8 +84,8 @@ class ConcurrencyLimit:
         self._ceiling = ceiling
         self._base = min(BASE, ceiling)
         self._period = 0.0
-        self._raised_at: float | None = None  # while no job has ended
-        self._has_outcome = False
+        self._raised_at: float | None = None  # while it is new
+        self._is_new = True  # until its first round has ended, or a job has failed
         self._mostly_fails = False
         self._succeeded_at = -math.inf
         self._rest_seconds = MAX_REST
@@ -133,22 +133,23 @@ class ConcurrencyLimit:
         self._round.was_full = True
 
     def tick(self, now: float, wall_time: float, running: int) -> None:
-        """Lets time pass. Until its first job has ended, a full queue gets one more slot each second."""
+        """Lets time pass. While it is new, a full queue gets one more slot each second."""
         period = wall_time // RESTART_PERIOD
         if period != self._period and self._was_slowed:
             self.start_over(now)
         self._period = period
-        if self._has_outcome or running < self.limit:
+        if not self._is_new or running < self.limit:
             self._raised_at = None
         elif self._raised_at is None:
             self._raised_at = now
         elif now - self._raised_at >= 1.0:
             self._raised_at += 1.0
+            self.filled()  # It may not fill the higher limit, and must still grow when the round ends.
             self._set_limit(self.limit + 1)
 
     def ended(self, now: float, seconds: float, jobs: int, succeeded: bool) -> None:
         """Counts the outcomes of so many ``jobs``, each of which took ``seconds``."""
-        self._has_outcome = True
+        self._is_new = self._is_new and succeeded
         if succeeded:
             self._succeeded_at = now
         elif now - self._succeeded_at < RECENT_SUCCESS and seconds < self._rest_seconds:
@@ -167,6 +168,7 @@ class ConcurrencyLimit:
 
     def _end_round(self, now: float) -> None:
         """Begins a new round. Undoes the latest step if it has brought failures, and otherwise judges the cost."""
+        self._is_new = False
         last_round = self._round
         self._round = _Round(now)
         *lower_steps, step = self._steps
