@@ -68,6 +68,7 @@ class HandlerLog(logging.StreamHandler[Any]):
     def imported(self) -> None:
         """Lowers the root logger's level to INFO, and logs warnings and the exceptions of threads, unless the
         application's import has configured logging."""
+        _silence_successful_tasks()
         root = logging.root
         if root.handlers != [self]:
             return
@@ -150,10 +151,25 @@ def _writes(logger: logging.Logger, ours: logging.Handler | None = None) -> bool
 def _silence_default_of_django() -> None:
     """Removes Django's default console handler, which writes bare messages, and only with ``DEBUG``."""
     logger = logging.getLogger("django")
-    for handler in logger.handlers[:]:
-        only_debug = any(type(log_filter).__name__ == "RequireDebugTrue" for log_filter in handler.filters)
-        if only_debug and type(handler) is logging.StreamHandler and handler.formatter is None:
-            logger.removeHandler(handler)
+    for handler in list(filter(_is_default_of_django, logger.handlers)):
+        logger.removeHandler(handler)
+
+
+def _is_default_of_django(handler: logging.Handler) -> bool:
+    only_debug = any(type(log_filter).__name__ == "RequireDebugTrue" for log_filter in handler.filters)
+    return only_debug and type(handler) is logging.StreamHandler and handler.formatter is None
+
+
+def _silence_successful_tasks() -> None:
+    """Drops the two lines that Django logs for each task, unless the application asks for them: with a level for
+    their logger, with a handler for it or for ``django``, or with the level DEBUG."""
+    django_handlers = logging.getLogger("django").handlers
+    if any(handler.level <= logging.INFO and not _is_default_of_django(handler) for handler in django_handlers):
+        return
+    for logger in map(logging.getLogger, ("django.tasks", "django_tasks")):
+        inherits_default = logger.level == logging.NOTSET and logger.getEffectiveLevel() == logging.INFO
+        if inherits_default and not _writes(logger):
+            logger.setLevel(logging.WARNING)
 
 
 def _log_thread_exception(ended: threading.ExceptHookArgs) -> None:
