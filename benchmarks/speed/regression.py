@@ -3,6 +3,8 @@
 The variables BASELINE_COMMIT and CANDIDATE_COMMIT choose other commits. Every figure is a cost, so less is better. In
 each round, the two sources take each measurement one right after the other, in new processes and on empty queues, and
 they take turns to go first. The scatter of their ratios over the rounds is the noise.
+
+After the first rounds, the remaining time goes to whichever measurement may still hide the largest loss.
 """
 
 import json
@@ -33,19 +35,21 @@ from testbed.scene import PRODUCT, Scene, Server, scene, until
 from testbed.waiting import TIMEOUT
 
 ROWS = ("enqueue", "start", "flow", *BROKERS)
-BACKLOGS = {"empty": 5000, "keyed": 1500, "steps": 1000}
+BACKLOGS = {"empty": 10_000, "keyed": 2000, "steps": 1000}
 SHORT_BACKLOG = 50
 ENQUEUES = 5
 
-MAX_ROUNDS = 10
+MAX_ROUNDS = 60
 MAX_SECONDS = 540
-"""No round begins that would end later than this."""
-STUDENT_T = {2: 318.3, 3: 22.33, 4: 10.21, 5: 7.17, 6: 5.89, 7: 5.21, 8: 4.79, 9: 4.50, 10: 4.30}
-"""By the number of rounds, the standard errors that chance exceeds once in 1,000 times."""
+"""No further round begins later than this."""
+STUDENT_T = {2: 318.3, 3: 22.33, 4: 10.21, 5: 7.17, 6: 5.89, 7: 5.21, 8: 4.79, 10: 4.30, 15: 3.79, 20: 3.58, 30: 3.40}
+"""From so many rounds on, the standard errors that chance exceeds at most once in 1,000 times."""
 MIN_ROUNDS = 5
 """With fewer rounds, the noise would excuse almost any loss."""
 MIN_LOSS = 1.05
 """A smaller ratio never fails, because memory has almost no noise."""
+VISIBLE_LOSS = 1.15
+"""A measurement is repeated until it has ruled out this ratio, or has shown a loss."""
 
 Measure = Callable[[Path], Figures]
 
@@ -54,7 +58,21 @@ class Comparison(NamedTuple):
     """The candidate's cost as a ratio to the baseline's, and the highest ratio that noise explains."""
 
     ratio: float
-    bound: float
+    noise: float
+
+    @property
+    def bound(self) -> float:
+        return max(self.noise, MIN_LOSS)
+
+    @property
+    def worst_ratio(self) -> float:
+        """The highest true ratio that fits the measurements."""
+        return self.ratio * self.noise
+
+    @property
+    def is_decided(self) -> bool:
+        is_clear_loss = self.ratio > self.noise * MIN_LOSS
+        return is_clear_loss or (self.worst_ratio < VISIBLE_LOSS and self.ratio <= self.bound)
 
 
 def compare(candidate_costs: Sequence[float], baseline_costs: Sequence[float]) -> Comparison:
@@ -62,13 +80,53 @@ def compare(candidate_costs: Sequence[float], baseline_costs: Sequence[float]) -
     pairs = zip(candidate_costs, baseline_costs, strict=True)
     log_ratios = [math.log(candidate / baseline) for candidate, baseline in pairs]
     standard_error = stdev(log_ratios) / math.sqrt(len(log_ratios))
-    noise = math.exp(STUDENT_T[len(log_ratios)] * standard_error)
-    return Comparison(ratio=math.exp(fmean(log_ratios)), bound=max(noise, MIN_LOSS))
+    t_value = min(value for rounds, value in STUDENT_T.items() if rounds <= len(log_ratios))
+    return Comparison(ratio=math.exp(fmean(log_ratios)), noise=math.exp(t_value * standard_error))
+
+
+class Series:
+    """The rounds of one measurement. ``costs`` has their results by figure and side."""
+
+    def __init__(self, measure: Measure, sources: dict[str, Path]) -> None:
+        self.rounds = 0
+        self.costs: dict[str, dict[str, list[float]]] = defaultdict(partial(defaultdict, list))
+        self.comparisons: dict[str, Comparison] = {}
+        self._measure = measure
+        self._sources = sources
+
+    def add_round(self) -> None:
+        self.rounds += 1
+        for side in sorted(self._sources, reverse=self.rounds % 2 == 1):
+            figures = self._measure(self._sources[side])
+            progress(f"round {self.rounds}: {side} {rounded(figures)}")
+            for figure, cost in figures.items():
+                self.costs[figure][side].append(cost)
+        if self.rounds > 1:
+            for figure, sides in self.costs.items():
+                self.comparisons[figure] = compare(sides["candidate"], sides["baseline"])
+
+    def possible_loss(self) -> float:
+        """Returns the worst ratio among the undecided figures, or 0 if no further round is to run."""
+        if self.rounds >= MAX_ROUNDS:
+            return 0.0
+        undecided = [comparison for comparison in self.comparisons.values() if not comparison.is_decided]
+        return max((comparison.worst_ratio for comparison in undecided), default=0.0)
+
+
+def measure_until_decided(all_series: list[Series], first_rounds: int, has_time: Callable[[], bool]) -> None:
+    for _ in range(first_rounds):
+        for series in all_series:
+            series.add_round()
+    while has_time():
+        series = max(all_series, key=Series.possible_loss)
+        if not series.possible_loss():
+            return
+        series.add_round()
 
 
 def run(short: bool = False, row: str | None = None) -> Result:
     """The short form has two rounds and tiny backlogs. It only shows that both sources can be measured."""
-    deadline = time.monotonic() + MAX_SECONDS
+    deadline = time.monotonic() + (0 if short else MAX_SECONDS)
     commits = {
         "candidate": os.environ.get("CANDIDATE_COMMIT"),
         "baseline": os.environ.get("BASELINE_COMMIT", RELEASES[-1]),
@@ -79,15 +137,16 @@ def run(short: bool = False, row: str | None = None) -> Result:
         for name in ROWS:
             if row in (None, name):
                 measures += _prepare_row(name, stack, short=short)
-        costs = _measure_in_turns(measures, sources, 2 if short else MAX_ROUNDS, deadline)
+        all_series = [Series(measure, sources) for measure in measures]
+        measure_until_decided(all_series, 2 if short else MIN_ROUNDS, lambda: time.monotonic() < deadline)
     result = Result("regression")
     result.note(commits=commits)
-    for figure, sides in costs.items():
-        result.note(**{figure: rounded({side: median(values) for side, values in sides.items()})})
-        comparison = compare(sides["candidate"], sides["baseline"])
-        result.at_most(f"{figure}_ratio", comparison.ratio, round(comparison.bound, 3))
-    if not short:
-        result.at_least("rounds", min(len(sides["baseline"]) for sides in costs.values()), MIN_ROUNDS)
+    for series in all_series:
+        for figure, comparison in series.comparisons.items():
+            medians = {side: median(values) for side, values in series.costs[figure].items()}
+            result.note(**{figure: rounded(medians), f"{figure}_rounds": series.rounds})
+            result.at_most(f"{figure}_ratio", comparison.ratio, round(comparison.bound, 3))
+            result.aim_at_most(f"{figure}_worst_ratio", comparison.worst_ratio, VISIBLE_LOSS)
     return result
 
 
@@ -116,27 +175,6 @@ def _prepare_row(row: str, stack: ExitStack, *, short: bool) -> list[Measure]:
     queues = ["steps"] if row == "flow" else ["empty", "keyed"]
     sizes = dict.fromkeys(BACKLOGS, SHORT_BACKLOG) if short else BACKLOGS
     return [partial(_measure_backlog, row=row, server=server, queue=queue, count=sizes[queue]) for queue in queues]
-
-
-def _measure_in_turns(
-    measures: list[Measure], sources: dict[str, Path], max_rounds: int, deadline: float
-) -> dict[str, dict[str, list[float]]]:
-    """Returns the costs in each round, by figure and side."""
-    costs: dict[str, dict[str, list[float]]] = defaultdict(partial(defaultdict, list))
-    sides = list(sources)
-    for number in range(1, max_rounds + 1):
-        started_at = time.monotonic()
-        for measure in measures:
-            for side in sides:
-                figures = measure(sources[side])
-                progress(f"round {number}: {side} {rounded(figures)}")
-                for figure, cost in figures.items():
-                    costs[figure][side].append(cost)
-        sides.reverse()
-        duration = time.monotonic() - started_at
-        if number > 1 and time.monotonic() + duration > deadline:
-            break
-    return costs
 
 
 def _measure_enqueues(source: Path) -> Figures:

@@ -1,6 +1,7 @@
 """The comparison with the last release. The long form is ``make bench CASE=regression``."""
 
 import random
+from itertools import count
 
 import pytest
 
@@ -17,7 +18,7 @@ def count_failures(regression, *, loss, noise):
     generator = random.Random(0)
     failures = 0
     for _ in range(200):
-        baseline = [generator.uniform(1, 2) for _ in range(regression.MAX_ROUNDS)]
+        baseline = [generator.uniform(1, 2) for _ in range(10)]
         candidate = [cost * loss * generator.lognormvariate(0, noise) for cost in baseline]
         comparison = regression.compare(candidate, baseline)
         failures += comparison.ratio > comparison.bound
@@ -32,6 +33,26 @@ def test_noise_gains_and_tiny_losses_pass(regression, loss, noise):
 @pytest.mark.parametrize(("loss", "noise"), [(1.1, 0.02), (1.4, 0.1), (60, 0.5)])
 def test_a_loss_beyond_the_noise_fails(regression, loss, noise):
     assert count_failures(regression, loss=loss, noise=noise) == 200
+
+
+def fails_in_time(regression, seed, loss):
+    """Simulates a run with time for 100 further rounds. One of nine measurements has the loss, and the ratio of
+    each round scatters by 14 %."""
+    generator = random.Random(seed)
+
+    def measure(true_cost):
+        return {"cost": true_cost * generator.lognormvariate(0, 0.1)}
+
+    all_series = [regression.Series(measure, {"candidate": cost, "baseline": 1}) for cost in [loss] + [1] * 8]
+    rounds = count()
+    regression.measure_until_decided(all_series, regression.MIN_ROUNDS, lambda: next(rounds) < 100)
+    return any(series.comparisons["cost"].ratio > series.comparisons["cost"].bound for series in all_series)
+
+
+@pytest.mark.medium
+def test_the_remaining_time_finds_a_loss_of_15_percent(regression):
+    assert sum(fails_in_time(regression, seed, loss=1.15) for seed in range(50)) >= 49
+    assert sum(fails_in_time(regression, seed, loss=1.0) for seed in range(50)) <= 1
 
 
 @pytest.mark.slow
