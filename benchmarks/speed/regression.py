@@ -106,11 +106,11 @@ class Series:
                 self.comparisons[figure] = compare(sides["candidate"], sides["baseline"])
 
     def possible_loss(self) -> float:
-        """Returns the worst ratio among the undecided figures, or 0 if no further round is to run."""
+        """Returns a pessimistic ratio for the worst undecided figure, or 0 if no further round is to run."""
         if self.rounds >= MAX_ROUNDS:
             return 0.0
         undecided = [comparison for comparison in self.comparisons.values() if not comparison.is_decided]
-        return max((comparison.worst_ratio for comparison in undecided), default=0.0)
+        return max((comparison.ratio * math.sqrt(comparison.noise) for comparison in undecided), default=0.0)
 
 
 def measure_until_decided(all_series: list[Series], first_rounds: int, has_time: Callable[[], bool]) -> None:

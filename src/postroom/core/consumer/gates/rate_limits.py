@@ -94,7 +94,7 @@ class RateLimits:
     ) -> list[InFlightEvent]:
         """Returns the oldest waiting events that may start now, and counts them as started. With a rate,
         ``max_events`` must be 1. ``running`` are the events in executors, and ``unstarted`` those of them that have
-        not begun. An unstarted event blocks its rate, because a busy machine could otherwise start several at once."""
+        not begun. An unstarted event blocks its rate, or a busy machine could start several at once."""
         now = self._checked_at = time.monotonic()
         has_rate = bool(self._next_starts)
         if has_rate:
