@@ -332,3 +332,21 @@ def test_a_log_handler_may_use_the_orm_for_the_start_of_an_async_task(shop: Shop
     shop.start()
     shop.notes("step")
     assert shop.notes("logged", at_least=0) == ["RUNNING"]
+
+
+@pytest.mark.parametrize(
+    ("configuration", "is_logged"),
+    [
+        ("", False),
+        ("logging.basicConfig()", False),
+        ("for name in ('django.tasks', 'django_tasks'): logging.getLogger(name).setLevel('INFO')", True),
+    ],
+    ids=["default", "root handler", "own level"],
+)
+def test_a_task_that_succeeds_is_logged_only_on_request(shop, configuration, is_logged):
+    shop.create(f"import logging\n{configuration}")
+    shop.write("shop/tasks.py", TASKS + "\n@task\ndef greet():\n    note('step', 'greeted')\n")
+    shop.run("tasks.greet.enqueue()")
+    shop.start()
+    shop.notes("step")
+    assert ("state=SUCCESSFUL" in shop.stop()) is is_logged

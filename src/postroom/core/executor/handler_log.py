@@ -167,7 +167,10 @@ def _silence_successful_tasks() -> None:
     if any(handler.level <= logging.INFO and not _is_default_of_django(handler) for handler in django_handlers):
         return
     for logger in map(logging.getLogger, ("django.tasks", "django_tasks")):
-        inherits_default = logger.level == logging.NOTSET and logger.getEffectiveLevel() == logging.INFO
+        inherits_default = logger.level == logging.NOTSET and logger.getEffectiveLevel() in (
+            logging.INFO,
+            logging.WARNING,
+        )
         if inherits_default and not _writes(logger):
             logger.setLevel(logging.WARNING)
 
