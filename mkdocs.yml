@@ -157,6 +157,7 @@ nav:
       - System checks: reference/checks.md
       - Celery's settings: reference/celery.md
       - Message format: reference/messages.md
+      - Worker processes: reference/workers.md
       - What Postroom patches: reference/patches.md
   - Project:
       - Contents: contents.md

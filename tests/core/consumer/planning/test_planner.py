@@ -123,7 +123,7 @@ def test_a_verbose_worker_logs_its_plan(simulated):
 
 
 def test_the_manual_has_the_planners_answers():
-    assert format_table() in (ROOT / "docs/how-to/consumers.md").read_text()
+    assert format_table() in (ROOT / "docs/reference/workers.md").read_text()
 
 
 @pytest.mark.medium
