@@ -129,11 +129,11 @@ def test_connections_tell_program_host_and_queues(stage: Stage, rabbit_node: Rab
     every = stage.consumer("--all")
     stage.publish("plain", {"n": 1})
     stage.until(lambda: stage.ns() == [1])
-    eventually(lambda: f"queues (pid {every.pid})" in rabbit_node.client_properties())
+    eventually(lambda: f"more (pid {every.pid})" in rabbit_node.client_properties())
     eventually(lambda: f"batch (pid {some.pid})" in rabbit_node.client_properties())
     properties = rabbit_node.client_properties()
     host = os.uname().nodename
-    assert f'"postroom: tests.apps.shapes@{host} worker for plain, batch (pid ' in properties
+    assert f'"postroom: tests.apps.shapes@{host} consumer plain, batch (pid ' in properties
     assert f"@{host} publisher" in properties
 
 

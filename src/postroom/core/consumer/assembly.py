@@ -58,6 +58,7 @@ def assemble(
     log: ConsumerLog,
     hooks: Hooks,
     *,
+    connection_name: str = "",
     executors: Executors | None = None,
     report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
     moment: Callable[[], Moment] = current_moment,
@@ -71,7 +72,7 @@ def assemble(
     active = ActiveQueues[QueueState]()
     in_flight = InFlightEvents()
     listener = SessionListener()
-    session = broker.session(loop, listener, name)
+    session = broker.session(loop, listener, connection_name or name)
     settlement = Settlement(session, in_flight, queues, log, hooks, moment)
 
     # The holds and the subscriptions call each other, so these functions look the subscriptions up later.

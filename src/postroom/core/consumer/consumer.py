@@ -40,6 +40,7 @@ from .processes.executor_process import ExecutorProcess
 from .processes.executors import Executors
 from .queue_selection import (
     QueueSelection,
+    abbreviate_names,
     name_consumer,
     require_support,
     select_queues,
@@ -219,13 +220,23 @@ class Consumer:
         self._declared = declared
         self._initial_queues = select_queues(declared, options.queues)
         require_support(self._initial_queues, self._broker)
-        consumer_name = name_consumer([queue.name for queue in self._initial_queues], os.getpid())
+        queue_names = [queue.name for queue in self._initial_queues]
+        consumer_name = name_consumer(queue_names, os.getpid())
+        # Monitoring may select the broker's connections by this released name.
+        connection_name = f"consumer {abbreviate_names(queue_names)} (pid {os.getpid()})"
 
         loop = asyncio.get_running_loop()
         self._log = ConsumerLog(prints=options.each, as_json=options.log.as_json, forward=self._forward_failure)
         self._hooks = BurialHooks(executors, declared)
         parts = assemble(
-            self._broker, loop, consumer_name, self._log, self._hooks, executors=executors, report=self._reports
+            self._broker,
+            loop,
+            consumer_name,
+            self._log,
+            self._hooks,
+            connection_name=connection_name,
+            executors=executors,
+            report=self._reports,
         )
         self._session = parts.session
         self._queues = parts.queues

@@ -166,7 +166,7 @@ def _with_companions(names: list[str], queues_by_name: dict[str, QueueDeclaratio
 
 
 def name_consumer(queues: list[str], pid: int) -> str:
-    """Returns what reports and connections call a consumer. The dashboards of all releases read its last part."""
+    """Returns what reports call a consumer. The dashboards of all releases read its last part."""
     served = ", ".join(queues) if 0 < len(queues) <= MAX_NAMES else f"{len(queues)} queues"
     return f"worker for {served} (pid {pid})"
 
