@@ -13,7 +13,7 @@ from django.contrib.auth.signals import user_logged_in, user_logged_out
 from django.db import DatabaseError, transaction
 from django.db.models.signals import post_delete, post_save, pre_save
 
-from postroom.errors import PostroomError, SettingsError
+from postroom.errors import PostroomError, SettingsError, Unsupported
 from postroom.extend import broker, settings_without_broker
 from postroom.extensions.django_guard import in_test_environment
 from postroom.live.send import revoke, revoke_session
@@ -112,6 +112,6 @@ def _has_broker() -> bool:
     """Returns whether the settings name a broker that this process may use. It does not connect."""
     try:
         broker()
-    except SettingsError:
+    except (SettingsError, Unsupported):  # The latter is raised on Windows.
         return False
     return True
