@@ -4,7 +4,6 @@ Django's own backends refuse them. In a shared queue, a task that a schedule in 
 ``timeout`` and ``expires``.
 """
 
-import inspect
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -14,7 +13,7 @@ from functools import cached_property
 from typing import Any, Final, Self, cast
 
 from postroom import RetryRule
-from postroom.django.toolkit import did_you_mean
+from postroom.django.toolkit import did_you_mean, signature
 from postroom.errors import DeclarationError
 from postroom.extend import (
     OPTIONS,
@@ -45,7 +44,7 @@ WHOLE_QUEUE_OPTIONS: Final = (
 """The options that count all tasks of a queue together, and which ``queue_per_task`` would multiply."""
 
 TASKS_TAKE_OPTIONS: Final = any(
-    parameter.kind is parameter.VAR_KEYWORD for parameter in inspect.signature(api.task).parameters.values()
+    parameter.kind is parameter.VAR_KEYWORD for parameter in signature(api.task).parameters.values()
 )
 """Whether ``@task`` passes options on to its backend. That of Django 6.0 does not."""
 
