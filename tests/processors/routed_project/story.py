@@ -62,7 +62,7 @@ def stored(model):
 
 
 class Story(PostroomMixin, unittest.TestCase):
-    def test_all_apps(self):
+    def runTest(self):  # noqa: N802 - This is unittest's name for the only test of a class.
         self.migrate()
         filled_tables = set()
 
