@@ -58,4 +58,4 @@ def test_a_chosen_id_is_not_ambiguous(remind, capsys):
     shorter = remind.with_options(job_id="pr-7").enqueue(True)
     remind.with_options(job_id="pr-70").enqueue(True)
     assert main(["job", "pr-7"]) == 0
-    assert capsys.readouterr().out.splitlines()[2].split() == ["id", shorter]
+    assert capsys.readouterr().out.splitlines()[0].split() == ["id", shorter]
