@@ -10,6 +10,7 @@ SOAKS = {
     "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
     "simulation": "plays such rounds with the real consumer on a virtual clock, where each seed repeats exactly",
     "ordinary-day": "simulates slow jobs, bursts and deploys: none waits beside a free slot, and none runs twice",
+    "calm": "runs ordinary work on real workers and all brokers at once: none warns, and none is slower",
     "safe-defaults": "runs postroom worker against scarce resources (rows: pool, sqlite, memory)",
     "neighbours": "runs 200 kinds of jobs beside a site, which must not suffer"
     " (rows: one, three, one-pgbouncer, three-pgbouncer, clients)",
@@ -42,6 +43,7 @@ SOAKS = {
 }
 ON_EACH_BROKER = (
     "chaos",
+    "calm",
     "deploy",
     "celery-differential",
     "poison-neighbours",
@@ -61,7 +63,7 @@ ON_EACH_BROKER = (
 )
 ON_SERVERS = ("night",)  # these run on each broker that has a server
 DATABASES = ("activity",)  # these run on several databases
-SEEDED = ("chaos", "simulation", "ordinary-day", "celery-differential")
+SEEDED = ("chaos", "simulation", "ordinary-day", "calm", "celery-differential")
 OPTIONS = {
     "seed": SEEDED,
     "seconds": (*SEEDED, "night", "neighbours"),
@@ -91,8 +93,8 @@ def main() -> int:
             parser.error(f"the case {args.case} has no --{option}")
     module = module_of(args.case)
     brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
-    if args.case == "night" and args.broker is None:
-        brokers = ()  # one run uses both brokers at once
+    if args.case in ("night", "calm") and args.broker is None:
+        brokers = ()  # one run uses its brokers at once
     runs = parser.runs(args, module, brokers)
     if args.case in DATABASES and args.database is None:
         runs = [{**options, "database": database} for options in runs for database in ("sqlite", "postgres")]

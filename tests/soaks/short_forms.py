@@ -35,6 +35,7 @@ WITH_THEIR_OWN_TESTS = (
     "chaos",
     "simulation",
     "ordinary-day",
+    "calm",
     "celery-differential",
     "markdown-hostile",
     "neighbours",
