@@ -33,7 +33,7 @@ from postroom.base.system.threads import ServiceThread, gate, new_lock, sleep
 from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
-from . import faults, schema
+from . import faults, schema, sidecar_files
 from .placeholders import FACTORY
 
 T = TypeVar("T")
@@ -306,6 +306,8 @@ def connect(path: str, deadline: float) -> sqlite3.Connection:
     except BaseException:
         connection.close()
         raise
+    for suffix in ("-wal", "-shm"):  # SQLite gives them the database's permissions, but not its group.
+        sidecar_files.copy_ownership(Path(f"{path}{suffix}"), path)
     return connection
 
 

@@ -12,6 +12,7 @@ from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
 _PERMANENT_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+_SIDECAR_SUFFIXES = ("-wal", "-shm", "-consumers", "-sockets", "-history")
 
 
 def kind(error: Exception) -> int:
@@ -44,11 +45,9 @@ def explain(error: Exception, path: str) -> str:
         return mounts.find_location_problem(path) or f"{path} is a folder: the broker's URL must name a file"
     if not file.parent.is_dir():
         return f"the folder {file.parent} does not exist: create it, or correct the broker's URL"
+    if advice := explain_unshared_files(error, path):
+        return advice
     code = sqlite3.SQLITE_CANTOPEN if isinstance(error, PermissionError) else kind(error)
-    if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY) and usable(path):
-        for beside in (f"{path}-wal", f"{path}-shm", f"{path}-consumers"):
-            if Path(beside).exists() and not usable(beside):
-                return f"this user may not write {beside}: run as root  {_repair_command(path, beside)}"
     match code:
         case sqlite3.SQLITE_FULL:
             return f"the disk that holds {path} is full: make room"
@@ -70,6 +69,22 @@ def explain(error: Exception, path: str) -> str:
         case sqlite3.SQLITE_TOOBIG:
             return f"a job is larger than {path} can keep ({error}): make its payload smaller"
     return f"{path}: {error}"
+
+
+def explain_unshared_files(error: Exception, path: str) -> str:
+    """Returns a message with all files beside the database that this user may not write, and the command that repairs
+    them. Returns "" if there are none, or if they do not explain the error."""
+    is_refused = isinstance(error, PermissionError) or kind(error) in (
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_READONLY,
+    )
+    if not is_refused or not usable(path):
+        return ""
+    sidecars = [f"{path}{suffix}" for suffix in _SIDECAR_SUFFIXES]
+    unshared = [file for file in sidecars if Path(file).exists() and not usable(file)]
+    if not unshared:
+        return ""
+    return f"this user may not write {', '.join(unshared)}: run as root  {_repair_command(path, unshared)}"
 
 
 def _is_mounted_read_only(error: Exception, path: str) -> bool:
@@ -94,15 +109,13 @@ def _too_many_open(error: Exception) -> bool:
     return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE)
 
 
-def _repair_command(path: str, beside: str) -> str:
-    """Returns the shell command that gives the path ``beside`` the owner or permissions of the database."""
+def _repair_command(path: str, sidecars: list[str]) -> str:
+    """Returns the shell command that gives the ``sidecars`` the ownership and the permissions of the database."""
     database = Path(path).stat()
-    sidecar = Path(beside).stat()
-    if (sidecar.st_uid, sidecar.st_gid) != (database.st_uid, database.st_gid):
-        return f"chown -R --reference={shlex.quote(path)} {shlex.quote(beside)}"
     read_write_bits = {"u": 0o600, "g": 0o060, "o": 0o006}
     user_classes = "".join(letter for letter, bits in read_write_bits.items() if database.st_mode & bits == bits)
-    return f"chmod -R {user_classes}+rwX {shlex.quote(beside)}"
+    files = shlex.join(sidecars)
+    return f"chown -R --reference={shlex.quote(path)} {files} && chmod -R {user_classes}+rwX {files}"
 
 
 def usable(file: str) -> bool:

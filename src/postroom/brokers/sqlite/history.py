@@ -188,6 +188,8 @@ class SQLiteSegments:
         except (OSError, sqlite3.Error) as error:
             if faults.kind(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
                 raise BrokerError(f"{self.where} is damaged ({error}): delete it to begin a new history") from error
+            if self._broker is not None and (advice := faults.explain_unshared_files(error, self._broker)):
+                raise BrokerError(advice) from error
             raise BrokerError(faults.explain(error, self.where)) from error
 
     def _create_file(self) -> None:

@@ -14,6 +14,7 @@ from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
 from postroom.errors import BrokerError
 
+from . import faults
 from .wake import ASKING, NO_ROOM, WakeSocket
 
 RESEND_INTERVAL = 0.5  # seconds after which all consumers are asked again: an answer may have been dropped
@@ -25,7 +26,7 @@ LAST = b"\n"  # ends the last datagram of an answer, except those of release 0.2
 def ask(database: str, sockets: Collection[str], question: Question, seconds: float, take: AnswerCallback) -> None:
     """Sends the question to the consumers at these socket addresses, repeatedly, and passes their answers to
     ``take``. Returns when ``take`` returns true, when all have answered or ended, or after ``seconds``. Raises
-    BrokerError if there is no socket for the answers."""
+    BrokerError if there is no socket for the answers, or if this user may not reach those of the consumers."""
     own_socket = WakeSocket(database)
     try:
         if own_socket.address is None:
@@ -41,7 +42,7 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
         while awaited and (now := time.monotonic()) < deadline:
             if now >= ask_at:
                 ask_at = now + RESEND_INTERVAL
-                awaited = {address for address in awaited if _send_question(own_socket, datagram, address)}
+                awaited = {address for address in awaited if _send_question(database, own_socket, datagram, address)}
                 continue
             ready, _, _ = select.select([own_socket.socket], [], [], max(0.0, min(ask_at, deadline) - now))
             if ready:
@@ -62,12 +63,14 @@ def _name(address: str) -> str:
     return address.rpartition("/")[2]
 
 
-def _send_question(own_socket: WakeSocket, datagram: bytes, address: str) -> bool:
+def _send_question(database: str, own_socket: WakeSocket, datagram: bytes, address: str) -> bool:
     """Sends a question to ``address``. Returns False if that consumer has ended, and True otherwise, also after any
-    other error, so that it is asked again."""
+    other error, so that it is asked again. Raises BrokerError if the permissions of the folder are the cause."""
     try:
         own_socket.send(datagram, address)
     except OSError as error:
+        if advice := faults.explain_unshared_files(error, database):
+            raise BrokerError(f"the workers cannot be asked, because {advice}") from error
         return not isinstance(error, ConnectionRefusedError | FileNotFoundError)
     return True
 
