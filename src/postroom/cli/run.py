@@ -3,6 +3,8 @@
 Use it for development and small servers. It also runs a live server if the application needs one, and beside
 ``process_queue`` a relay. The setting ``programs`` lists the other programs. They stop together, and one that has
 not exited 5 seconds after the grace period is killed.
+
+SIGHUP stops them too. Under nohup it reloads the worker instead, and the other programs keep running.
 """
 
 import os

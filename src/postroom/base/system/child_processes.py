@@ -4,6 +4,7 @@ Postroom's commands must work whichever program starts them. And a program that 
 by how Postroom has set up the handler's process.
 """
 
+import logging
 import os
 import signal
 import sys
@@ -11,8 +12,15 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+log = logging.getLogger("postroom")
+
 PYTHONPATH_BEFORE: Final = "POSTROOM_PYTHONPATH_BEFORE"
 """The environment variable that saves the user's PYTHONPATH while a process of Postroom's runs with another one."""
+
+PYTHONPATH_END: Final = "POSTROOM_PYTHONPATH_END"
+"""The environment variable for folders at the end of ``sys.path``. PYTHONPATH would put them at its beginning."""
+
+SIGHUP_IGNORED_MESSAGE: Final = "SIGHUP is ignored, as under nohup: restart this process to load new code"
 
 PR_SET_PDEATHSIG: Final = 1
 PR_SET_NAME: Final = 15
@@ -58,15 +66,30 @@ def reset_inherited_signals() -> None:
 
 def stop_signals() -> list[signal.Signals]:
     """Returns the signals that stop a server gracefully. A deploy sends SIGHUP to all programs, and their supervisor
-    starts those again that cannot reload. Under ``nohup``, that signal stays ignored."""
+    starts those again that cannot reload. Under ``nohup``, that signal stays ignored, and this function logs so."""
     numbers = [signal.SIGTERM, signal.SIGINT]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+    if ignores_sighup():
+        log.info(SIGHUP_IGNORED_MESSAGE)
+    else:
         numbers.append(signal.SIGHUP)
     return numbers
 
 
+def ignores_sighup() -> bool:
+    """Returns whether SIGHUP is ignored, as ``nohup`` arranges so that a process outlives its terminal."""
+    return signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+
+def extend_python_path() -> None:
+    """Appends the folders of ``PYTHONPATH_END`` that ``sys.path`` lacks."""
+    for folder in os.environ.get(PYTHONPATH_END, "").split(os.pathsep):
+        if folder and folder not in sys.path:
+            sys.path.append(folder)
+
+
 def restore_python_path() -> None:
     """Restores the user's PYTHONPATH for child processes. The ``sys.path`` of this process is unchanged."""
+    os.environ.pop(PYTHONPATH_END, None)
     saved_path = os.environ.pop(PYTHONPATH_BEFORE, None)
     if saved_path:
         os.environ["PYTHONPATH"] = saved_path

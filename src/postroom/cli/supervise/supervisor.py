@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from postroom.base.policy.blame import signal_name
 from postroom.base.policy.retry import HEALTHY_AFTER, restart_delay
+from postroom.base.system.child_processes import ignores_sighup
 
 from .orphan_guard import guard
 from .output import MAX_LINE_LENGTH, ProgramOutput
@@ -45,8 +46,12 @@ class Supervisor:
     async def run(self) -> None:
         """Runs all programs until a signal stops them."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._ask_to_stop)
+        if ignores_sighup():  # Under nohup, the programs must outlive the terminal.
+            loop.add_signal_handler(signal.SIGHUP, self._reload_on_sighup)
+        else:
+            loop.add_signal_handler(signal.SIGHUP, self._ask_to_stop)
         loop.add_signal_handler(signal.SIGQUIT, self._stop_at_once)
         reaping = asyncio.ensure_future(self._reap_orphans())
         await asyncio.gather(*(self._keep_running(program) for program in self._programs))
@@ -60,6 +65,12 @@ class Supervisor:
                 process.send_signal(signal.SIGHUP)
         self._wake_up.set()
         self._wake_up.clear()
+
+    def _reload_on_sighup(self) -> None:
+        for program in self._programs:
+            if not program.reloads:
+                self._output.line(program.name, b"keeps its code after SIGHUP: restart postroom run to load new code")
+        self.reload()
 
     def _ask_to_stop(self) -> None:
         if self._stopping:

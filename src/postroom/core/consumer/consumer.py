@@ -17,6 +17,7 @@ from postroom.base.formatting import format_names
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.system.child_processes import SIGHUP_IGNORED_MESSAGE, ignores_sighup
 from postroom.base.system.endpoint import serve
 from postroom.base.system.source_watcher import SourceWatcher
 from postroom.base.text.log_lines import LogStyle
@@ -128,12 +129,13 @@ async def consume(options: ConsumerOptions, watch_alerts: AlertWatcher) -> int:
     stop = StopRequest(loop)
     systemd = SystemdNotifier()
     is_foreground = sys.stdin.isatty()
-    handles_sighup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # nohup ignores the signal.
     reload_request = asyncio.Event()
-    if handles_sighup:
-        # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which has to
-        # wait until the consumer has started.
-        loop.add_signal_handler(signal.SIGHUP, stop.request if is_foreground else reload_request.set)
+    if not is_foreground:  # also under nohup, which redirects stdin
+        loop.add_signal_handler(signal.SIGHUP, reload_request.set)  # The reload waits until the consumer has started.
+    elif ignores_sighup():
+        log.info(SIGHUP_IGNORED_MESSAGE)
+    else:
+        loop.add_signal_handler(signal.SIGHUP, stop.request)  # The terminal was closed.
     start = Start(
         app=options.app,
         flags=options.flags,
@@ -172,9 +174,7 @@ async def consume(options: ConsumerOptions, watch_alerts: AlertWatcher) -> int:
             return stop.exit_status
         first_executor, declared = import_task.result()
         consumer = Consumer(options, executors, stop, reload_request, sources, first_executor, declared)
-        status = await consumer.run(
-            systemd, health, watch_alerts, reload_on_sighup=handles_sighup and not is_foreground
-        )
+        status = await consumer.run(systemd, health, watch_alerts, reload_on_sighup=not is_foreground)
         if options.until_empty:
             executors.finish_search()
         return status

@@ -179,6 +179,7 @@ class Placement:
         the old code running. Does nothing during a shutdown."""
         if self._executors.is_shutting_down:
             return
+        log.info("loading the new code")
         self._reload_tasks.cancel()
         self.reload_state.begin(time.monotonic())
         self._reload_tasks.start(self._reload())
