@@ -5,6 +5,7 @@ from types import ModuleType
 
 from postroom.base.exception_text import describe_import_error
 from postroom.base.settings import describe_app
+from postroom.base.system.application_log import restore_own_loggers
 from postroom.base.system.standard_output import stdout_to_stderr
 from postroom.core.queues import discovery
 from postroom.errors import DeclarationError, PostroomError
@@ -22,3 +23,5 @@ def load_application(app: str) -> ModuleType:
         raise
     except Exception as error:
         raise DeclarationError(f"{describe_app(app)} cannot be imported: {describe_import_error(error)}") from error
+    finally:
+        restore_own_loggers()

@@ -79,6 +79,7 @@ def test_the_application_is_imported_once_however_often_executors_die(stage):
         ("child = subprocess.Popen(['sleep', '600'])", "starts a process"),
         ("scratch = tempfile.TemporaryDirectory(dir=folder())", "a temporary file or folder"),
         ("scratch = tempfile.mkdtemp(dir=folder())", "a temporary file or folder"),
+        ("os.close(tempfile.mkstemp(dir=bytes(folder()))[0])", "a temporary file or folder"),
         ("lock = multiprocessing.get_context('fork').Lock()", "shared memory"),
         ("lock = multiprocessing.get_context('forkserver').Lock()", "starts a process"),  # the default of Python 3.14
     ],
@@ -90,6 +91,14 @@ def test_an_application_that_cannot_be_forked_is_imported_by_each_executor(stage
     assert templates(consumer.pid) == []
     assert stage.log().count("each executor imports the application itself, because its import") == 1
     assert why in stage.log()
+
+
+@pytest.mark.medium
+def test_temporary_files_that_were_deleted_do_not_prevent_forking(stage):
+    write(stage, "with tempfile.NamedTemporaryFile(), tempfile.TemporaryDirectory(): pass")
+    start(stage)
+    occupy(stage, 2)
+    assert len(stage.effects("import")) == 1
 
 
 @pytest.mark.medium

@@ -1,15 +1,31 @@
-"""Passes a failure that the consumer has already printed to the application's log handlers."""
+"""Lets Postroom's records reach the application's log handlers."""
 
 import logging
 import sys
 from collections.abc import Iterator, Mapping
+from typing import Final
+
+_UNUSED_LOGGER: Final = logging.getLogger("postroom.unused")
+"""No application names this logger, so it is disabled only if all existing loggers were."""
+
+
+def restore_own_loggers() -> None:
+    """Enables Postroom's loggers again after ``dictConfig`` or ``fileConfig`` has disabled all existing loggers. Both
+    do that by default, and ours exist before the application is imported. One that was disabled by name stays so."""
+    if not _UNUSED_LOGGER.disabled:
+        return
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] == "postroom":
+            logger.disabled = False
 
 
 def log_to_application(name: str, level: int, text: str, traceback: str, fields: Mapping[str, object]) -> None:
-    """Gives a record to the handlers of the logger ``name`` and of its parents, except those that would repeat it on
-    the terminal or in Sentry. It bypasses ``Logger.handle``, which Sentry's SDK patches."""
+    """Gives a failure that the consumer has already printed to the handlers of the logger ``name`` and of its
+    parents, except those that would repeat it on the terminal or in Sentry. It bypasses ``Logger.handle``, which
+    Sentry's SDK patches."""
+    restore_own_loggers()  # A startup hook or a job may have configured logging after the import.
     logger = logging.getLogger(name)
-    if logger.disabled or not logger.isEnabledFor(level):
+    if not logger.isEnabledFor(level):
         return
     # The exception was raised elsewhere. Formatters append ``stack_info``, and Django's mail to ADMINS keeps it.
     record = logger.makeRecord(name, level, __file__, 0, "%s", (text,), None, extra=fields, sinfo=traceback or None)

@@ -18,6 +18,7 @@ from msgspec import structs
 from postroom.base import exception_text
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import Startup
+from postroom.base.system.application_log import restore_own_loggers
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.base.system.threads import patched_by_gevent
 from postroom.core.publish.messages import tick_headers
@@ -86,6 +87,8 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     sys.path[:] = start.path
     restore_python_path()
     log = handler_log.log_to_stderr(start.log)
+    if start.forks:
+        fork.watch_temporary_files()
     try:
         current().extensions.awaits_startup = True
         load(start)
@@ -116,6 +119,7 @@ def work(channel: "ConsumerChannel", declared: Declared, start: Start, log: hand
                 declared.fork_obstacle = _prepare_fork(channel)
             channel.send(HooksDone(errors))
     channel.expects_fork = False
+    fork.stop_watching_temporary_files()
     loop = HandlerLoop()
     current_loop.set(loop)
     with closing(loop), ExitStack() as stops:
@@ -250,6 +254,7 @@ def load(start: Start) -> None:
     """Imports the application. Raises DeclarationError if it cannot work here, and whatever the import raises."""
     override(**start.flags)
     discovery.load(start.app)
+    restore_own_loggers()
     current().configuration.keep_folder()
     refuse_gevent()
 

@@ -18,7 +18,7 @@ import time
 from collections.abc import Container, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from postroom.base.system import process_hooks
 from postroom.base.system.child_processes import PR_SET_NAME, prctl
@@ -29,9 +29,32 @@ TEMPLATE_NAME: Final = b"postroom-templ"
 
 _PROCESS: Final = Path("/proc/self")
 _STATELESS_DEVICES: Final = ("/dev/null", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/pts/")
+_TEMPFILE_EVENTS: Final = ("tempfile.mkstemp", "tempfile.mkdtemp")
 
 _logs: Final[dict[int, Path]] = {}
 """The names that the files which are open for appending had at the import, by descriptor."""
+
+_temporary_paths: Final[list[str]] = []
+_original_audit: Final = sys.audit
+
+
+def watch_temporary_files() -> None:
+    """Notes the files and folders that ``tempfile`` creates from now on, so that ``obstacle`` can look for them.
+
+    This patches ``sys.audit``, because an audit hook cannot be removed, and would slow down the jobs."""
+    sys.audit = _audit
+
+
+def stop_watching_temporary_files() -> None:
+    if sys.audit is _audit:
+        sys.audit = _original_audit
+
+
+def _audit(event: str, /, *arguments: Any) -> None:
+    if event in _TEMPFILE_EVENTS:
+        path = Path(os.fsdecode(arguments[0]))
+        _temporary_paths.append(str(path.absolute()))
+    _original_audit(event, *arguments)
 
 
 def obstacle(own: Container[int]) -> str:
@@ -49,8 +72,9 @@ def obstacle(own: Container[int]) -> str:
             return f"its import leaves {path.readlink()} open"
     if _has_shared_memory():
         return "its import creates shared memory, as a lock of multiprocessing does"
-    if getattr(imported("tempfile"), "_name_sequence", None) is not None:  # set at its first use
-        return "its import creates a temporary file or folder, which each executor may expect to own"
+    for temporary in _temporary_paths:
+        if os.path.lexists(temporary):
+            return f"its import leaves a temporary file or folder, which each executor may expect to own: {temporary}"
     if _has_native_threads():
         return "its import starts a thread in a compiled library"
     return ""
