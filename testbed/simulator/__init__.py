@@ -10,6 +10,7 @@ which thread runs next, comes from one seed, so the same seed gives the same tra
     programs    ``python -m``, ``subprocess.Popen`` and the fork of an executor
     system      patches the standard library to use the modules above
     broker      the memory broker behind a network that can fail
+    rabbitmq    a server for the real RabbitMQ client, which a machine can use instead
     database    the application's database, for transactions and ``once=True``
 
 Simulated processes share their memory, and threads switch only where they wait, send, or use the broker or the

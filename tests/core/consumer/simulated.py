@@ -21,6 +21,7 @@ import pytest
 from testbed.simulator import kernel
 from testbed.simulator.broker import URL
 from testbed.simulator.machine import Machine, SimulationError, simulate
+from testbed.simulator.rabbitmq import client
 from tests.core.consumer.stage import Stage
 
 SEED = 0
@@ -29,12 +30,19 @@ under_worker = pytest.mark.parametrize("simulated", ["worker"], indirect=True)
 """Makes ``simulated.consumer`` start ``postroom worker`` and its jobs instead of ``process_queue``."""
 under_both_commands = pytest.mark.parametrize("simulated", ["worker", "process_queue"], indirect=True)
 """Runs a test under each command, because they size and place their executors differently."""
+on_simulated_rabbitmq = pytest.mark.usefixtures("_simulated_rabbitmq")
+"""Runs the real RabbitMQ client against a simulated server, which is ``simulated.rabbitmq``."""
 
 
 @pytest.fixture
 def simulated(request: pytest.FixtureRequest, tmp_path: Path) -> "SimulatedStage":
     """A stage on a simulated machine, with the memory broker."""
     return SimulatedStage(tmp_path, command=getattr(request, "param", Stage.command))
+
+
+@pytest.fixture
+def _simulated_rabbitmq(simulated: "SimulatedStage") -> None:
+    simulated.url = client.URL
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
@@ -64,6 +72,8 @@ class SimulatedStage(Stage):
 
     def run_test(self, machine: Machine, test: Callable[[], object]) -> None:
         """Calls the test in the machine's first process."""
+        if self.url == client.URL:
+            self.rabbitmq = client.use_rabbitmq(machine)
         self.machine, self.broker = machine, machine.broker
         os.environ["STAGE_FOLDER"] = str(self.folder)
         # An earlier test may have imported an application, whose queues are not in this machine's registry.
