@@ -2,6 +2,6 @@
 
 plan        what a seed draws
 app         the jobs, which record their runs
-checker     no event waits beside a free slot, and only the end of a grace period makes one run twice
-soak        plays the days
+checker     no event waits beside a free slot, and none runs twice, is suspected or circulates without cause
+soak        plays the days, on the memory broker and on the simulated RabbitMQ
 """

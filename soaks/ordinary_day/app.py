@@ -15,6 +15,8 @@ from .plan import PERIOD
 
 RUNS: list[Run] = []
 SERIAL = Queue("serial", float)
+IS_ON_RABBITMQ = os.environ.get("POSTROOM_BROKER", "").startswith("amqp")
+FAIRNESS = {} if IS_ON_RABBITMQ else {"fair_by": "tenant", "limit": 100}
 
 
 @contextlib.contextmanager
@@ -50,7 +52,13 @@ def mail(seconds: float) -> None:
         wait(seconds)
 
 
-@job("export", fair_by="tenant", limit=100)
+@job("convert")
+def convert(seconds: float) -> None:
+    with recorded():
+        wait(seconds)
+
+
+@job("export", **FAIRNESS)
 def export(tenant: int, seconds: float) -> None:
     with recorded():
         wait(seconds)

@@ -1,4 +1,4 @@
-"""Checks a day against the promises about free slots and about running twice."""
+"""Checks a day against the promises about free slots, running twice, suspects and deliveries."""
 
 import math
 from collections import Counter, defaultdict
@@ -11,6 +11,8 @@ from .plan import PERIOD, Command
 
 MAX_IDLE = 8
 """The seconds for which an event may wait while one consumer has room for it."""
+MAX_DELIVERIES = 1.5
+"""How often a job may be delivered for each of its runs, on average over the day."""
 SURE_SLOTS = {"count": 8, "mail": 8, "fetch": 8, "export": 8, "report": 8}
 """What ``postroom worker`` must at least give to the jobs that only wait. Any other queue is sure of one slot."""
 WORKER_THREADS = 320
@@ -48,18 +50,22 @@ class Event(Struct):
 
 
 class Day(Struct):
-    """What has happened. ``dead`` has the ids of the dead letters."""
+    """What has happened. ``dead`` has the queue of each dead letter, by its id. ``suspicions`` are the log's lines
+    about suspects. ``deliveries`` has their number for each queue, if the broker counts them."""
 
     consumers: dict[str, Consumer] = field(default_factory=dict)
     events: dict[str, Event] = field(default_factory=dict)
     runs: list[Run] = field(default_factory=list)
-    dead: list[str] = field(default_factory=list)
+    dead: dict[str, str] = field(default_factory=dict)
+    suspicions: list[str] = field(default_factory=list)
+    deliveries: dict[str, int] = field(default_factory=dict)
     ended: float = 0.0
 
 
 def check(day: Day) -> dict[str, list[str]]:
     """Returns the violations of each rule that the day has broken."""
-    found = {rule.__name__: list(rule(day)) for rule in (free_slots, run_once, cleanup, finished, overlap)}
+    rules = (free_slots, run_once, cleanup, finished, overlap, suspects, dead_letters, deliveries)
+    found = {rule.__name__: list(rule(day)) for rule in rules}
     return {rule: violations for rule, violations in found.items() if violations}
 
 
@@ -121,11 +127,11 @@ def cleanup(day: Day) -> Iterator[str]:
 
 
 def finished(day: Day) -> Iterator[str]:
-    """Every job succeeds, except that those that hang become dead letters."""
+    """Every job succeeds or becomes a dead letter."""
     done = {run.event for run in day.runs if run.outcome == "done"}
     for name, event in day.events.items():
-        if event.queue != "tick" and name not in (day.dead if event.queue == "hang" else done):
-            yield f"{name} of {event.queue} has not ended as it should"
+        if event.queue != "tick" and name not in done and name not in day.dead:
+            yield f"{name} of {event.queue} has not ended"
 
 
 def overlap(day: Day) -> Iterator[str]:
@@ -136,3 +142,28 @@ def overlap(day: Day) -> Iterator[str]:
     for run, later in pairwise(runs if has_worker else []):
         if later.began > run.ended + PERIOD + MAX_IDLE:
             yield f"nothing ran between {run} and {later}"
+
+
+def suspects(day: Day) -> Iterator[str]:
+    """A job is suspected of a crash only if its process was killed while it ran."""
+    killed = {run.event for run in day.runs if run.outcome == "killed"}
+    return (line for line in day.suspicions if not any(event in line for event in killed))
+
+
+def dead_letters(day: Day) -> Iterator[str]:
+    """Only a job that has hung becomes a dead letter, also under a delivery limit."""
+    hung = {run.event for run in day.runs if run.queue == "hang"}
+    return (f"{name} of {queue} is a dead letter" for name, queue in day.dead.items() if name not in hung)
+
+
+def deliveries(day: Day) -> Iterator[str]:
+    """Jobs do not circulate between the broker and the consumers."""
+    if deliveries_per_run(day) > MAX_DELIVERIES:
+        runs = Counter(run.queue for run in day.runs)
+        by_queue = ", ".join(f"{queue} {count} for {runs[queue]}" for queue, count in day.deliveries.items())
+        yield f"there were {deliveries_per_run(day):.2f} deliveries for each run: {by_queue}"
+
+
+def deliveries_per_run(day: Day) -> float:
+    runs = sum(run.queue in day.deliveries for run in day.runs)
+    return sum(day.deliveries.values()) / max(runs, 1)

@@ -77,6 +77,7 @@ def draw(seed: int, short: bool) -> Plan:
     calls += [Call(chance.uniform(0, day), "report", between(20, longest)) for _ in range(chance.randint(1, 5))]
     calls += [Call(chance.uniform(0, day), "hang", math.inf) for _ in range(chance.randint(0, 3))]
     calls += _exports(Random(f"{seed} exports"), day)
+    calls += _conversions(Random(f"{seed} conversions"), day)
     return Plan(
         seconds=day,
         commands=[chance.choice(COMMANDS) for _ in range(chance.choice((1, 2, 2, 3)))],
@@ -90,3 +91,11 @@ def _exports(chance: Random, day: float) -> list[Call]:
     burst = chance.uniform(0, day)
     calls = [Call(burst, "export", chance.uniform(0.3, 2.0)) for _ in range(60)]
     return calls + [Call(chance.uniform(0, day), "export", 1.0, tenant) for tenant in range(1, 9)]
+
+
+def _conversions(chance: Random, day: float) -> list[Call]:
+    """Draws quick jobs, after which consumers prefetch many, and then a burst of slow ones in the same queue."""
+    start = chance.uniform(0, day / 2)
+    calls = [Call(start + number / 50, "convert", 0.005) for number in range(100)]
+    seconds = chance.uniform(3, 8)
+    return calls + [Call(start + 3, "convert", seconds) for _ in range(chance.choice((30, 60)))]

@@ -9,11 +9,14 @@ from functools import partial
 
 from postroom import queue_json_publish
 from postroom.base.wire.states import EventState
+from postroom.brokers.rabbitmq import topology
 from soaks.seeds import Seeds
 from testbed.result import Result
 from testbed.scene import until
 from testbed.simulator.kernel import Process, Thread, current
 from testbed.simulator.machine import Machine, SimulationError, simulate
+from testbed.simulator.rabbitmq.client import use_rabbitmq
+from testbed.simulator.rabbitmq.server import Server
 
 from . import checker
 from .checker import Consumer, Day, Event
@@ -24,27 +27,36 @@ SECONDS = 60.0
 DRAIN_SECONDS = 6000.0
 """The virtual seconds in which the last jobs must end. Five long reports may run one after the other."""
 SHOWN = 3
+ROWS = ("memory", "rabbitmq")
+DELIVERY_LIMIT = 20
+"""The default of RabbitMQ 4, here as a policy for all queues."""
 
 
-def run(short: bool = False, seed: int | None = None, seconds: float | None = None) -> Result:
-    """Plays a day for each of the ``Seeds``."""
+def run(short: bool = False, seed: int | None = None, seconds: float | None = None, row: str | None = None) -> Result:
+    """Plays a day for each of the ``Seeds``, on each broker or on the one that ``row`` names."""
     seeds = Seeds(short, seed, seconds, SECONDS)
     counts: Counter[str] = Counter()
+    most_deliveries = 0.0
     for drawn in seeds:
         plan = draw(drawn, short)
-        try:
-            day = simulate(partial(play, plan), drawn, 2 * DRAIN_SECONDS)
-        except SimulationError as error:
-            violations = {"not played": [str(error)]}
-        else:
-            violations = checker.check(day)
-            cut_off = sum(run.outcome == "interrupted" for run in day.runs)
-            counts.update(days=1, events=len(day.events), deploys=len(plan.deploys), interrupted=cut_off)
-        for rule, texts in violations.items():
-            seeds.failed.setdefault(drawn, []).append(rule)
-            print(f"FAILED: {rule}, with seed {drawn}", *texts[:SHOWN], sep="\n  ", file=sys.stderr, flush=True)
+        for broker in [row] if row else ROWS:
+            try:
+                day = simulate(partial(play, plan, broker), drawn, 2 * DRAIN_SECONDS)
+            except SimulationError as error:
+                violations = {"not played": [str(error)]}
+            else:
+                violations = checker.check(day)
+                cut_off = sum(run.outcome == "interrupted" for run in day.runs)
+                counts.update(days=1, events=len(day.events), deploys=len(plan.deploys), interrupted=cut_off)
+                most_deliveries = max(most_deliveries, checker.deliveries_per_run(day))
+            for rule, texts in violations.items():
+                seeds.failed.setdefault(drawn, []).append(f"{rule} on {broker}")
+                heading = f"FAILED: {rule} on {broker}, with seed {drawn}"
+                print(heading, *texts[:SHOWN], sep="\n  ", file=sys.stderr, flush=True)
     result = Result("ordinary-day")
     result.note(first_seed=seeds.first, **counts, failed_seeds=seeds.failed)
+    if most_deliveries:
+        result.note(most_deliveries_per_run=round(most_deliveries, 2))
     result.at_most("failed_days", len(seeds.failed), 0)
     return result
 
@@ -83,7 +95,12 @@ class Fleet:
             self.stop(node)
 
 
-def play(plan: Plan, machine: Machine) -> Day:
+def play(plan: Plan, broker: str, machine: Machine) -> Day:
+    rabbitmq = None
+    if broker == "rabbitmq":
+        rabbitmq = use_rabbitmq(machine)
+        rabbitmq.delivery_limit = DELIVERY_LIMIT
+    queues = sorted({call.queue for call in plan.calls})
     app = importlib.import_module(APP)
     day, began = Day(runs=app.RUNS), time.monotonic()
     fleet = Fleet(machine, day)
@@ -93,7 +110,8 @@ def play(plan: Plan, machine: Machine) -> Day:
 
     def enqueue(call: Call) -> str:
         if call.queue == "export":
-            return app.export.with_options(priority=call.tenant % 5 - 2).enqueue(call.tenant, call.seconds)
+            priority = call.tenant % 2 if rabbitmq else call.tenant % 5 - 2  # RabbitMQ has only two
+            return app.export.with_options(priority=priority).enqueue(call.tenant, call.seconds)
         if call.queue == "serial":
             return queue_json_publish(app.SERIAL, call.seconds)
         return app.hang.enqueue() if call.queue == "hang" else getattr(app, call.queue).enqueue(call.seconds)
@@ -103,8 +121,7 @@ def play(plan: Plan, machine: Machine) -> Day:
         day.events[enqueue(call)] = Event(call.queue, time.monotonic())
 
     def is_drained() -> bool:
-        day.dead = []
-        machine.broker.browse("hang", EventState.DEAD, lambda letter: day.dead.append(letter.message.id))
+        day.dead = {name: queue for queue in queues for name in _dead_letters(machine, rabbitmq, queue)}
         return deploying.has_ended and not any(checker.finished(day))
 
     until(is_drained, DRAIN_SECONDS, pause=10.0)
@@ -113,4 +130,21 @@ def play(plan: Plan, machine: Machine) -> Day:
     for due in range(round(began + offset + PERIOD), int(day.ended + offset), int(PERIOD)):
         day.events[f"tick {due}"] = Event("tick", due - offset, due - offset + PERIOD)
     fleet.stop_all()
+    day.suspicions = [line for line in machine.kernel.lines if "is suspected of" in line]
+    if rabbitmq is not None:
+        day.deliveries = {queue: _count_deliveries(rabbitmq, queue) for queue in queues}
     return day
+
+
+def _dead_letters(machine: Machine, rabbitmq: Server | None, queue: str) -> list[str]:
+    """Returns their ids. On RabbitMQ it looks into the server, because each read would count as a return."""
+    if rabbitmq is not None:
+        return [letter.id for letter in rabbitmq.queue(topology.dead(queue)).ready]
+    ids: list[str] = []
+    machine.broker.browse(queue, EventState.DEAD, lambda letter: ids.append(letter.message.id))
+    return ids
+
+
+def _count_deliveries(rabbitmq: Server, queue: str) -> int:
+    """Includes the deliveries of urgent events, which have a queue of their own."""
+    return sum(rabbitmq.deliveries(name).total() for name in rabbitmq.queues if topology.queue_of(name) == queue)

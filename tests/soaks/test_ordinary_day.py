@@ -25,9 +25,10 @@ def run_soak(seed, *flags):
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("broker", ["memory", "rabbitmq"])
 @pytest.mark.parametrize("seed", [4, 5])
-def test_a_short_day_keeps_the_promises(seed):
-    run_soak(seed, "--short")
+def test_a_short_day_keeps_the_promises(seed, broker):
+    run_soak(seed, "--short", "--row", broker)
 
 
 @pytest.mark.slow
@@ -39,11 +40,11 @@ def first_attempt(*, began, ended, outcome="done"):
     return Run(event="a", queue="mail", node="one", attempt=1, began=began, ended=ended, outcome=outcome)
 
 
-def violated_rules(*runs, stop_requested=math.inf):
+def violated_rules(*runs, stop_requested=math.inf, **observed):
     """Checks a day with one worker and one event, and returns the names of the rules that ``runs`` violate."""
     consumer = Consumer(node="one", command=WORKER, started=0.0, stopped=stop_requested)
     event = Event(queue="mail", due=EVENT_DUE)
-    day = Day(consumers={"one": consumer}, events={"a": event}, runs=list(runs), ended=END_OF_DAY)
+    day = Day(consumers={"one": consumer}, events={"a": event}, runs=list(runs), ended=END_OF_DAY, **observed)
     return list(check(day))
 
 
@@ -61,3 +62,25 @@ def test_the_checker_accepts_a_second_run_only_after_a_grace_period():
     latest_stop = interrupted.ended - WORKER.grace
     assert violated_rules(interrupted, repeated, stop_requested=latest_stop) == []
     assert violated_rules(interrupted, repeated, stop_requested=latest_stop + 1) == ["run_once"]
+
+
+def test_the_checker_accepts_a_suspicion_only_of_a_job_that_was_killed():
+    suspicions = ["mail a is suspected of causing a crash, and now runs alone"]
+    done = first_attempt(began=EVENT_DUE, ended=EVENT_DUE + 1)
+    killed = first_attempt(began=EVENT_DUE, ended=EVENT_DUE + 1, outcome="killed")
+    assert violated_rules(done, suspicions=suspicions) == ["suspects"]
+    assert "suspects" not in violated_rules(killed, suspicions=suspicions)
+
+
+def test_the_checker_accepts_a_dead_letter_only_of_a_job_that_has_hung():
+    hung = Run(event="b", queue="hang", node="one", attempt=1, began=EVENT_DUE, ended=30.0, outcome="killed")
+    done = first_attempt(began=EVENT_DUE, ended=EVENT_DUE + 1)
+    assert violated_rules(done, hung, dead={"b": "hang"}) == []
+    assert violated_rules(done, dead={"b": "hang"}) == ["dead_letters"]
+    assert violated_rules(done, dead={"a": "mail"}) == ["dead_letters"]
+
+
+def test_the_checker_finds_jobs_that_circulate():
+    done = first_attempt(began=EVENT_DUE, ended=EVENT_DUE + 1)
+    assert violated_rules(done, deliveries={"mail": 1}) == []
+    assert violated_rules(done, deliveries={"mail": 2}) == ["deliveries"]
