@@ -6,12 +6,17 @@ import importlib.util
 import os
 import pickle
 import resource
+import select
+import signal
+import sqlite3
 import sys
 import time
 import traceback
 import warnings
 from collections.abc import Callable
+from contextlib import closing
 from functools import cache
+from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from postroom.brokers import connect
@@ -32,6 +37,9 @@ T = TypeVar("T")
 VIRTUAL_SECONDS = 3600.0
 REAL_SECONDS = 240.0
 """The real-time limit of a simulation. If a thread spins or blocks for real, it prints a traceback and fails."""
+FORK_TIMEOUTS = (0.5, 0.5, 1, 1, 2, 4, 8, 16, 32)
+"""The seconds that each fork gets to show that it can use SQLite. They grow, in case the machine is only busy."""
+READY = b"."
 SHOWN_LINES = 40
 PRELOADED = (
     *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
@@ -78,12 +86,7 @@ def simulate(function: Callable[[Machine], T], seed: int = 0, seconds: float = V
     time.
     """
     _preload()
-    read_fd, write_fd = os.pipe()
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the child needs no other thread
-        pid = os.fork()
-    if pid == 0:
-        _run_in_child(function, seed, seconds, write_fd)
-    os.close(write_fd)
+    pid, read_fd = _start_child(function, seed, seconds)
     with os.fdopen(read_fd, "rb") as pipe:
         pickled_outcome = pipe.read()
     _, status = os.waitpid(pid, 0)
@@ -102,12 +105,46 @@ def _preload() -> None:
             importlib.import_module(name)
 
 
+def _start_child(function: Callable[[Machine], object], seed: int, seconds: float) -> tuple[int, int]:
+    """Forks the process of a simulation, and returns its pid and the pipe for its outcome.
+
+    SQLite has global mutexes. If another thread holds one during the fork, it stays locked in the child for ever. No
+    caller can rule that out, because a garbage collection closes connections on any thread. So a child first shows
+    that it can take these mutexes, and is otherwise replaced.
+    """
+    for timeout in FORK_TIMEOUTS:
+        read_fd, write_fd = os.pipe()
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the child needs no other thread
+            pid = os.fork()
+        if pid == 0:
+            _run_in_child(function, seed, seconds, write_fd)
+        os.close(write_fd)
+        poll = select.poll()
+        poll.register(read_fd, select.POLLIN)
+        if poll.poll(1000 * timeout):
+            os.read(read_fd, len(READY))
+            return pid, read_fd
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+        os.close(read_fd)
+    raise SimulationError(f"none of {len(FORK_TIMEOUTS)} forks for the simulation with seed {seed} could use SQLite")
+
+
+def _take_mutexes_of_sqlite() -> None:
+    """Uses SQLite's memory, page cache, random numbers and list of open files, each of which has a mutex."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute("CREATE TABLE numbers AS SELECT random()")
+    sqlite3.connect(f"{Path(__file__).as_uri()}?mode=ro", uri=True).close()  # any file will do
+
+
 def _run_in_child(function: Callable[[Machine], object], seed: int, seconds: float, pipe: int) -> NoReturn:
     real_exit = os._exit  # the simulation replaces it
     results = []
     kernel = Kernel(seed)
     try:
         gc.disable()  # a collection would run destructors at moments that the seed does not decide
+        _take_mutexes_of_sqlite()
+        os.write(pipe, READY)
         faulthandler.dump_traceback_later(REAL_SECONDS, exit=True, file=sys.__stderr__)
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(
