@@ -1,6 +1,7 @@
 """No argument is dropped in silence, and one codec serves arguments, results and steps."""
 
 import enum
+import re
 import time
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -52,6 +53,30 @@ def test_a_job_runs_with_a_warning_if_the_parameter_was_removed(postroom, caplog
     assert deploy(refund_all).result(event_id) == "everything"
     assert 590 < runtime.current().clock() - time.time() < 900
     assert f"refund {event_id} runs without the argument 'cents'" in caplog.text
+    assert "version=" not in caplog.text
+
+
+RENAMING_ADVICE = r"'cents'.* The call lacks 'amount'\. .* the call is older than the code: increase version="
+
+
+def refund_required_amount(order: int, amount: int) -> None: ...
+
+
+def refund_optional_amount(order: int, amount: int | None = None) -> None: ...
+
+
+@pytest.mark.parametrize("renamed", [refund_required_amount, refund_optional_amount])
+def test_the_message_after_a_renamed_parameter_names_it_and_the_remedy(postroom, renamed):
+    deploy(refund_some).enqueue(7, cents=500)
+    deploy(renamed)
+    with pytest.raises(NeedsNewerCode, match=RENAMING_ADVICE):
+        postroom.drain()
+
+
+def test_the_warning_for_an_old_call_with_a_renamed_parameter_names_it_and_the_remedy(postroom, caplog):
+    event_id = deploy(refund_some).enqueue(7, cents=500)
+    deploy(refund_optional_amount).result(event_id)
+    assert re.search(f"runs without the argument {RENAMING_ADVICE}", caplog.text)
 
 
 def test_the_extra_fields_of_another_publisher_are_ignored_at_once(postroom):

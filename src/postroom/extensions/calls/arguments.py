@@ -40,6 +40,11 @@ OPEN_IT_YOURSELF: Final = (
     "inside the job or in a lifespan"
 )
 
+AFTER_RENAMING: Final = (
+    "If you have renamed a parameter, the call is older than the code: increase version=, and convert such calls "
+    "with upgrade="
+)
+
 _MARKER_MODULES: Final = (
     "fastapi.params",
     "pydantic.fields",
@@ -103,23 +108,30 @@ def fields_in(body: bytes) -> dict[str, msgspec.Raw] | None:
         return None
 
 
-def check_known(name: str, parameters: frozenset[str], event: Message, clock: Callable[[], float]) -> None:
-    """Raises NeedsNewerCode if a recent ``enqueue`` has given an argument that is none of the ``parameters``, as
-    during a deploy. Later it only warns, because the parameter may have been removed. The event must have the header
+def check_known(name: str, signature: inspect.Signature, event: Message, clock: Callable[[], float]) -> None:
+    """Raises NeedsNewerCode if a recent ``enqueue`` has given an argument that is not in ``signature``, as during
+    a deploy. Later it only warns, because the parameter may have been removed. The event must have the header
     ``CALL``."""
+    parameters = signature.parameters
     arguments = fields_in(event.body) or {}
     arguments.pop(SHAPES, None)
-    if parameters.issuperset(arguments):
-        return
     unknown = ", ".join(repr(argument) for argument in arguments if argument not in parameters)
+    if not unknown:
+        return
+    missing = ", ".join(repr(parameter) for parameter in parameters if parameter not in arguments)
+    hint = ""
+    if missing:
+        hint = f". The call lacks {missing:.200}. {AFTER_RENAMING}"
     if clock() - event.published < UNKNOWN_ARGUMENT_TIMEOUT:
         raise NeedsNewerCode(
-            f"{name} has no parameter {unknown:.200} here. Ten minutes after its enqueue, the call runs without it"
+            f"{name} has no parameter {unknown:.200} here. Ten minutes after its enqueue, the call is tried without "
+            f"it{hint}"
         )
     import logging  # --help does without
 
     log = logging.getLogger("postroom")
-    log.warning("%s %s runs without the argument %.200s, for which it has no parameter", name, event.id, unknown)
+    text = "%s %s runs without the argument %.200s, for which it has no parameter%s"
+    log.warning(text, name, event.id, unknown, hint)
 
 
 class Arguments:
@@ -183,7 +195,7 @@ class Arguments:
             try:
                 self._validate_names(event.body)
             except (msgspec.DecodeError, ValueError, RecursionError):
-                check_known(self._name, self.names, event, clock)
+                check_known(self._name, self._signature, event, clock)
         return event.body
 
     @cached_property
@@ -284,7 +296,7 @@ class SingleArgument:
     def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
         if h.CALL not in event.headers:
             return event.body
-        check_known(self._name, frozenset(self._signature.parameters), event, clock)
+        check_known(self._name, self._signature, event, clock)
         fields = fields_in(event.body) or {}
         return bytes(fields.get(self._parameter or "", b"null"))
 
