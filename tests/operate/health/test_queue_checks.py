@@ -18,6 +18,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.cli.explain import paragraph
 from testbed.waiting import TIMEOUT
+from tests import forked
 from tests.operate.health.monitored_queues import check, consuming, publish
 from tests.project import Project, eventually
 
@@ -158,6 +159,43 @@ def test_events_that_need_newer_code_are_a_warning(local: Project) -> None:
             assert "has removed or moved their function [needs-newer-code]" in result.out
         assert "JOBS WAIT FOR NEWER CODE" in local.ok("queues", invites)
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
+
+
+BACKFILL = """
+from postroom import Run, flow
+
+def fill(size: int) -> None: ...
+
+@flow(backoff=[3600])
+def backfill(run: Run) -> None:
+    run.step(fill, 500)
+    run.wait_for("go")
+"""
+
+
+@pytest.mark.slow
+def test_a_flow_whose_code_has_changed_is_a_warning_before_it_is_a_dead_letter(local: Project) -> None:
+    def call(statement: str) -> None:
+        code = f"from postroom import notify_flow; from shop.workers import backfill; {statement}"
+        completed = forked.run(["-c", code], local.folder, local.environment)
+        assert completed.returncode == 0, completed.stderr
+
+    local.environment["PYTHONDONTWRITEBYTECODE"] = "1"
+    workers = local.folder / "shop" / "workers.py"
+    workers.write_text(BACKFILL)
+    call("backfill.with_options(job_id='old').enqueue()")
+    assert local.command("worker", "--until-empty").status == 0
+    workers.write_text(BACKFILL.replace("500", "400"))
+    call("notify_flow(backfill, 'old', 'go'); backfill.enqueue()")
+    with local.start("worker") as worker:
+        try:
+            eventually(lambda: "FlowChanged" in worker.written()[1], worker)
+            warning = re.compile(r"warning +queue backfill: .* has changed .* a flow's steps")
+            eventually(lambda: bool(warning.search(local.command("doctor").out)), worker)
+            assert "[needs-newer-code]" in local.command("check", "queues", "backfill").out
+        finally:
+            worker.terminate()
+            worker.wait(TIMEOUT)
 
 
 @pytest.mark.slow

@@ -72,7 +72,8 @@ def describe_state(
             return f"{description}, the latest with {failures[0].error}", command
         case CheckState.NEEDS_NEWER_CODE:
             description = (
-                "jobs wait for newer code than its workers have, or a deploy has removed or moved their function"
+                "jobs wait for newer code than its workers have, or a deploy has changed their parameters or a"
+                " flow's steps, or has removed or moved their function"
             )
             return description, f"postroom peek {queue} --delayed"
         case CheckState.NOT_CONSUMING:

@@ -14,6 +14,7 @@ from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import ConsumerLog, format_run_time
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed
+from postroom.errors import FlowChanged
 
 _ERROR_TYPES_BY_KIND: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
@@ -114,6 +115,9 @@ class OutcomeLog:
             self._log.request_failed(delivery, failure.error, failure.traceback, failure.seconds)
         if not is_deliberate:
             self.count_failure(delivery, _error_type(failure), failure.error, verdict, step=failure.step)
+        if failure.info.type == FlowChanged.__name__ and isinstance(verdict, RescheduleVerdict):
+            # Only other code can help it, however well the queue's other events run.
+            self._queues[delivery.queue].failures.newer(time.monotonic())
 
     def count_failure(
         self, delivery: Delivery, error_type: str, message: str = "", verdict: Verdict | None = None, step: str = ""
