@@ -7,6 +7,7 @@ import pytest
 from postroom.base.wire import headers as h
 from tests.core.consumer.simulated import SimulatedStage, under_both_commands, under_worker
 from tests.core.consumer.stage import Stage, alive
+from tests.project import Project
 
 
 @pytest.mark.slow
@@ -288,3 +289,37 @@ def test_a_kill_waits_for_a_thread_beside_a_blocked_loop_and_for_a_loop_that_run
     simulated.until(lambda: not simulated.alive(simulated.effects("begin")[0]["pid"]))
     assert simulated.ns() == ["neighbour"]
     assert simulated.ns("begin").count("neighbour") == 1
+
+
+LONG_JOBS = """
+from celery import Celery
+from postroom import job
+
+app = Celery("shop", broker="postroom://")
+
+@app.task
+def task() -> None: ...
+
+@job
+def usual() -> None: ...
+
+@job(timeout=None)
+def endless() -> None: ...
+
+@job(timeout=7200)
+def long() -> None: ...
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("project", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
+def test_a_start_logs_no_warning_about_jobs_that_might_outlast_the_brokers_limit(project: Project) -> None:
+    (project.folder / "long_jobs.py").write_text(LONG_JOBS)
+    project.environment["POSTROOM_CELERY"] = "long_jobs:app"
+    (project.folder / "shop" / "workers.py").unlink()
+    result = project.command("worker", "--app", "long_jobs", "--until-empty")
+    assert result.status == 0, result
+    assert " warning " not in result.err
+    if "consumer_timeout" in result.err:  # RabbitMQ before 4.3
+        for advice in ("if a task of celery", "endless has no time limit", "long may take"):
+            assert advice in result.err

@@ -32,23 +32,20 @@ MAX_SILENT_CHECKS: Final = 300  # checks in a row (30 s) without an answer; then
 
 
 def check_broker_time_limit(queues: Sequence[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
-    """Warns about queues whose events may run for longer than the broker allows."""
+    """Logs the queues whose events may run for longer than the broker allows by default. That is no warning, because
+    the broker's limit may have been raised, and most events end in time. The session warns if one does not."""
     if limit is None:
         return
-    unlimited_task_queues = [
-        queue.name for queue in queues if queue.policy.sets_time_limits and queue.timeout is None
-    ]
-    if unlimited_task_queues:
-        _log.warning(
-            "a task of %s may have no time limit, but %s", abbreviate_names(unlimited_task_queues), limit.advice
-        )
+    task_queues = [queue.name for queue in queues if queue.policy.sets_time_limits and queue.timeout is None]
+    if task_queues:
+        _log.info("if a task of %s runs long, note that %s", abbreviate_names(task_queues), limit.advice)
     for queue in queues:
-        if queue.name in unlimited_task_queues:
+        if queue.name in task_queues:
             continue
         if queue.timeout is None:
-            _log.warning("%s has no time limit, but %s", queue.name, limit.advice)
+            _log.info("%s has no time limit, but %s", queue.name, limit.advice)
         elif queue.timeout + kill_after > limit.seconds:
-            _log.warning("%s may take %g s, but %s", queue.name, queue.timeout + kill_after, limit.advice)
+            _log.info("%s may take %g s, but %s", queue.name, queue.timeout + kill_after, limit.advice)
 
 
 class _IdleStreak(Struct, frozen=True):
