@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from postroom.base.settings import DJANGO, Settings
+from postroom.base.system.child_processes import extend_python_path
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
@@ -23,6 +24,7 @@ def settings_for(args: Any) -> Settings:
     # The `postroom` script lacks the working directory on its path. Add it, unless Python's option -P forbids that.
     if working_directory not in sys.path and "" not in sys.path and not sys.flags.safe_path:
         sys.path.insert(0, working_directory)
+    extend_python_path()
     runtime.override(app=args.app, broker=args.broker)
     configuration = runtime.current().configuration
     if getattr(args, "verb", "") != "doctor":  # which lists them among its findings

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from . import process_usage
-from .child_processes import PYTHONPATH_BEFORE
+from .child_processes import PYTHONPATH_BEFORE, PYTHONPATH_END
 
-PATH_VARIABLES: Final = ("PATH", "PYTHONPATH", PYTHONPATH_BEFORE, "POSTROOM_MANAGE")
+PATH_VARIABLES: Final = ("PATH", "PYTHONPATH", PYTHONPATH_BEFORE, PYTHONPATH_END, "POSTROOM_MANAGE")
 """The environment variables from which a child process learns where the code is."""
 
 

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 
 from postroom.base.policy.retry import restart_delay
 from postroom.base.settings import describe_app
+from postroom.base.system.child_processes import PYTHONPATH_END
 from postroom.base.system.libraries import is_library
 from postroom.base.system.source_watcher import SourceWatcher
 from postroom.core.executor.protocol import Declared
@@ -22,7 +23,9 @@ log = logging.getLogger("postroom")
 
 def guess_source_folders(app: str) -> list[str]:
     """Returns the folders to watch until the application has been imported, and can name its own."""
-    folders = [".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    folders = ["."]
+    for variable in ("PYTHONPATH", PYTHONPATH_END):
+        folders += os.environ.get(variable, "").split(os.pathsep)
     module_name = app.partition(":")[0]
     top_level_name = module_name.partition(".")[0]
     with suppress(ImportError, ValueError):

@@ -38,7 +38,8 @@ _versions = itertools.count()
 
 _VARIABLES: Final = [f"POSTROOM_{name.upper()}" for name in SETTINGS if name != "programs"]
 _OTHER_VARIABLES: Final = re.compile(
-    r"POSTROOM_(MANAGE|PARENT|PYTHONPATH_BEFORE|WITHOUT_PROJECT|WORKER_NUM|TEST_.*)"  # Postroom sets these itself.
+    # Postroom sets these itself.
+    r"POSTROOM_(MANAGE|PARENT|PYTHONPATH_BEFORE|PYTHONPATH_END|WITHOUT_PROJECT|WORKER_NUM|TEST_.*)"
     r"|POSTROOM_(.*_)?(SERVICE_HOST|SERVICE_PORT.*|PORT|PORT_\d.*)"  # Kubernetes describes its services in these.
 )
 

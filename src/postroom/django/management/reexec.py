@@ -2,20 +2,24 @@
 
 import os
 import site
+import subprocess
 import sys
 import sysconfig
 from collections.abc import Sequence
-from itertools import chain
-from typing import NoReturn
+from itertools import chain, takewhile
+from pathlib import Path
+from typing import Final, NoReturn
 
 from django.apps import apps
 from django.core.management import CommandError, find_commands, load_command_class
 
 from postroom.base.settings import DJANGO
-from postroom.base.system.child_processes import PYTHONPATH_BEFORE, python_command
+from postroom.base.system.child_processes import PYTHONPATH_BEFORE, PYTHONPATH_END, python_command
 from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
 from postroom.django import manage
 from postroom.django.running_tests import is_running_tests
+
+IMPORT_TIMEOUT: Final = 120.0  # seconds
 
 
 def become_consumer_early() -> None:
@@ -49,15 +53,33 @@ def replace_process(verb: str, words: Sequence[str]) -> NoReturn:
     manage.remember()
     # -P: the current folder is in PYTHONPATH if it belongs there.
     command = python_command("-P", "-m", "postroom", verb, "--app", DJANGO, *words)
-    os.environ.setdefault(PYTHONPATH_BEFORE, os.environ.get("PYTHONPATH", ""))
-    os.environ["PYTHONPATH"] = os.pathsep.join(project_path())
+    _export_module_path()
     print(end="", flush=True)  # also if it is closed
     print(end="", flush=True, file=sys.stderr)
     os.execv(sys.executable, command)  # noqa: S606
 
 
-def project_path() -> list[str]:
-    """Returns the entries of ``sys.path`` that belong to the project. Python's own are left out: in PYTHONPATH they
+def _export_module_path() -> None:
+    """Sets the variables that give a new process the folders of ``sys.path``, on the same side of Python's own."""
+    standard_library = sysconfig.get_path("stdlib")
+    first_entries = list(takewhile(lambda entry: entry != standard_library, sys.path))
+    last_folders = project_path(sys.path[len(first_entries) :])
+    os.environ.setdefault(PYTHONPATH_BEFORE, os.environ.get("PYTHONPATH", ""))
+    os.environ["PYTHONPATH"] = os.pathsep.join(project_path(first_entries))
+    os.environ[PYTHONPATH_END] = os.pathsep.join(last_folders)
+    # Only PYTHONPATH takes effect early enough for a project that has appended the folder of Postroom itself.
+    if any(map(Path(__file__).is_relative_to, last_folders)) and not _can_import_postroom():
+        os.environ["PYTHONPATH"] = os.pathsep.join(project_path(sys.path))
+
+
+def _can_import_postroom() -> bool:
+    """Returns whether a new process finds Postroom, as it does through a ``.pth`` file."""
+    command = python_command("-P", "-c", "import postroom")
+    return subprocess.run(command, capture_output=True, timeout=IMPORT_TIMEOUT, check=False).returncode == 0
+
+
+def project_path(entries: Sequence[str]) -> list[str]:
+    """Returns those entries of ``sys.path`` that belong to the project. Python's own are left out: in PYTHONPATH they
     would break another Python that a worker starts."""
     paths = sysconfig.get_paths()
     python_paths = {paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")}
@@ -65,6 +87,6 @@ def project_path() -> list[str]:
     python_paths |= {*site.getsitepackages(), site.getusersitepackages()}
     return [
         os.path.abspath(entry)  # noqa: PTH100 - "" is the current folder
-        for entry in sys.path
+        for entry in entries
         if entry not in python_paths and not entry.endswith(".zip")
     ]

@@ -12,11 +12,10 @@ import pytest
 from django.core.management import CommandError, ManagementUtility, call_command
 
 from postroom import queue_json_publish
-from postroom.base.system.child_processes import PYTHONPATH_BEFORE, restore_python_path
+from postroom.base.system.child_processes import PYTHONPATH_BEFORE, PYTHONPATH_END, restore_python_path
 from postroom.cli import process_queue
 from postroom.cli.main import add_common_arguments
 from postroom.core.runtime.runtime import settings
-from postroom.django.management.reexec import project_path
 from postroom.testing.room import Room
 
 
@@ -36,6 +35,7 @@ def becoming(monkeypatch: pytest.MonkeyPatch) -> Callable[..., argparse.Namespac
     monkeypatch.setenv("PYTHONPATH", "")
     monkeypatch.setenv(PYTHONPATH_BEFORE, "")  # so that it is restored
     monkeypatch.delenv(PYTHONPATH_BEFORE)
+    monkeypatch.setenv(PYTHONPATH_END, "")
 
     def run(*words: str, **options: Any) -> argparse.Namespace:
         with pytest.raises(Became) as became:
@@ -93,7 +93,6 @@ def test_the_projects_folder_stays_on_the_path(
     path = os.environ["PYTHONPATH"].split(os.pathsep)
     assert path[:2] == [str(Path.cwd()), here]
     assert not [entry for entry in path if entry.endswith(("site-packages", "lib-dynload", ".zip"))]
-    assert project_path() == path
 
 
 def test_what_workers_start_has_the_users_path(
@@ -106,6 +105,7 @@ def test_what_workers_start_has_the_users_path(
     restore_python_path()
     assert os.environ["PYTHONPATH"] == "/srv/tools"
     assert PYTHONPATH_BEFORE not in os.environ
+    assert PYTHONPATH_END not in os.environ
 
 
 def test_purge_queue_prints_how_many_jobs_it_deleted(postroom: Room, capsys: pytest.CaptureFixture[str]) -> None:
