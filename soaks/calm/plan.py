@@ -15,8 +15,10 @@ KEYS = {
 RATE = 3
 KEYED_SLOTS = 8
 """How many jobs can run at a time in a round with keys: one for each tenant, or two with ``limit_by``."""
+FIRST_SLOTS = 8
+"""How many jobs a worker that sizes itself runs at first."""
 MOST_SLOTS = 48
-"""The work of workers that size themselves is drawn for at most so many slots, so that it needs little CPU time."""
+"""The work is drawn for at most so many slots, so that it needs little CPU time."""
 
 LENGTHS: dict[str, Callable[[random.Random], float]] = {
     "short": lambda rng: rng.uniform(0.5, 3),
@@ -139,13 +141,18 @@ def _fill(plan: Plan, rng: random.Random, seconds: float) -> list[Call]:
     """Returns jobs that keep the slots of an ideal fleet busy for about so many ``seconds``.
 
     The jobs get shorter towards the end, so that the round's time does not depend on where the last long one lands.
-    A burst arrives when the ideal fleet begins to need it, so a fleet that falls behind does not catch up."""
-    free_at = [0.0] * (plan.slots or 8) * plan.workers + [ADDED_AT] * (plan.slots or 8) * plan.added
-    most_slots = len(free_at)
+    A burst arrives when the ideal fleet begins to need it, so a fleet that falls behind does not catch up.
+
+    Workers that size themselves must grow if their jobs are short and alike. Other jobs tell them so little that luck
+    decides whether they grow. The work is then drawn for their first slots, and its last job arrives at the end, so
+    that growth gains nothing."""
+    slots_of_a_worker = plan.slots or FIRST_SLOTS
+    free_at = [0.0] * slots_of_a_worker * plan.workers + [ADDED_AT] * slots_of_a_worker * plan.added
     if plan.key:
         free_at = [0.0] * KEYED_SLOTS
-    elif plan.slots is None:
-        most_slots = min(MOST_SLOTS, most_slots * (2 if plan.api == "mail" else 4))
+    may_grow = plan.slots is None and plan.key in ("", "rate")
+    must_grow = may_grow and not plan.key and plan.lengths in ("short", "even")
+    most_slots = min(MOST_SLOTS, 2 * len(free_at)) if must_grow else len(free_at)
     slots = [(at, slot) for slot, at in enumerate(free_at)]
     burst_seconds = seconds / plan.bursts
     calls: list[Call] = []
@@ -154,12 +161,15 @@ def _fill(plan: Plan, rng: random.Random, seconds: float) -> list[Call]:
         if plan.key == "rate":
             start = max(start, len(calls) / RATE)
         if start > seconds - LAST_JOB_SECONDS:
-            return calls
+            break
         length = min(LENGTHS[plan.lengths](rng), max(LAST_JOB_SECONDS, 0.6 * (seconds - start)))
         if plan.operation == "restart":
             length = min(length, RESTART_JOB_SECONDS)
         tenant = slot // KEYS.get(plan.key, {}).get("limit", 1)
         calls.append(Call(len(calls), round(length, 2), tenant, at=start // burst_seconds * burst_seconds))
         heapq.heappush(slots, (start + length, slot))
-        if not plan.key and len(slots) < most_slots:  # A worker that sizes itself grows as its jobs succeed.
+        if len(slots) < most_slots:
             heapq.heappush(slots, (start + length, len(slots)))
+    if may_grow and not must_grow:
+        calls.append(Call(len(calls), LAST_JOB_SECONDS, at=seconds - LAST_JOB_SECONDS))
+    return calls

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import time
+import urllib.request
 from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
@@ -16,7 +17,7 @@ import msgspec
 
 from testbed.postgres import Postgres
 from testbed.proxy import Proxy
-from testbed.rabbit import RabbitNode
+from testbed.rabbit import RabbitNode, free_ports
 from testbed.scene import PRODUCT, Scene, until
 from testbed.smtp import MailServer
 from testbed.waiting import STARTUP_TIMEOUT
@@ -164,10 +165,11 @@ class Stage(contextlib.ExitStack):
             if self._plan.slots > 1:
                 command += ["--processes", "1", "--threads", str(self._plan.slots)]
         environment = {**self._environment, "POSTROOM_BROKER": self._url_of_workers}
-        for _ in range(count):
-            self._workers.append(self._scene.start("-m", "postroom", *command, "--grace", str(GRACE), **environment))
-        started = len(self._workers) + len(self._stopped)
-        self._wait(lambda: self._count_logs(": consuming ") >= started, "a worker does not start")
+        ports = free_ports(count)
+        for port in ports:
+            flags = ["--grace", str(GRACE), "--health", f"127.0.0.1:{port}"]
+            self._workers.append(self._scene.start("-m", "postroom", *command, *flags, **environment))
+        self._wait(lambda: all(map(_is_ready, ports)), "a worker does not get ready")
 
     def _stop_worker(self, worker: "subprocess.Popen[bytes]") -> None:
         worker.terminate()
@@ -180,9 +182,6 @@ class Stage(contextlib.ExitStack):
             worker.send_signal(signal.SIGHUP)
         self._wait(lambda: self._scene.log().count("loaded the new code") >= expected, "a reload does not end")
 
-    def _count_logs(self, text: str) -> int:
-        return sum(text in path.read_text() for path in self._scene.folder.glob("stderr-*"))
-
     def _look(self) -> None:
         self._looks.append(Look(workers=len(self._workers), **self._ask("look")))
 
@@ -193,7 +192,7 @@ class Stage(contextlib.ExitStack):
         return json.loads(answer)
 
     def _wait(self, condition: Callable[[], bool], complaint: str) -> None:
-        is_true = until(condition, STARTUP_TIMEOUT, pause=0.1)
+        is_true = until(condition, STARTUP_TIMEOUT, pause=0.2)
         assert is_true, f"{complaint} on {self._broker}:\n{self._scene.log()[-2000:]}"
 
     def _is_over(self) -> bool:
@@ -204,6 +203,14 @@ class Stage(contextlib.ExitStack):
 
     def _times(self, name: str) -> list[tuple[int, float]]:
         return [(int(number), float(at)) for number, at in map(str.split, self._scene.effects(name))]
+
+
+def _is_ready(port: int) -> bool:
+    try:
+        urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz", timeout=STARTUP_TIMEOUT).close()
+    except OSError:  # The worker does not listen yet, or answers with 503.
+        return False
+    return True
 
 
 class SlowMailServer(MailServer):

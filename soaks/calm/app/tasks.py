@@ -14,7 +14,8 @@ elif PLAN.api == "celery":
     from celery import Celery
 
     app = Celery("calm", broker="postroom://")
-    app.conf.update(task_time_limit=300, worker_concurrency=PLAN.slots)
+    pool = "prefork" if PLAN.slots <= 2 else "threads"  # More processes would cost too much CPU time.
+    app.conf.update(task_time_limit=300, worker_pool=pool, worker_concurrency=PLAN.slots)
 
     @app.task
     def work(number: int, tenant: int, seconds: float) -> None:
