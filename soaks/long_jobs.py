@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from urllib.parse import unquote, urlsplit
 
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.rabbitmq.subscription import in_hand_limit
+from postroom.brokers.rabbitmq.ack_timeout import in_hand_limit
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until

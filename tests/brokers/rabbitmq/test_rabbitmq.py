@@ -23,10 +23,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import address, delays, messages, session
+from postroom.brokers.rabbitmq.acks import Acks
 from postroom.brokers.rabbitmq.amqp import tables
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
-from postroom.brokers.rabbitmq.subscription import Acks
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError, Unsupported
 from testbed.rabbit import RabbitNode, free_ports

@@ -21,6 +21,7 @@ from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, visit
 from .cancelled_events import CancelledEvents
 from .connecting import ConnectionFactory, log
+from .declaring import declare_all
 from .delayed_events import due_in, visit_unroutable
 from .rotation import CarefulReader
 
@@ -45,7 +46,7 @@ async def declare(connection: AMQPConnection, queue: str, keys: bool, declared: 
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)
     if records_starts(queue):
-        await starts.declare(connection, queue)
+        await declare_all(connection, [starts.declaration(queue)])
     if keys:
         await topology.declare_shards(connection, queue)
         await absences.announce(connection, [topology.members(queue)])

@@ -18,13 +18,13 @@ from postroom.brokers.shared_findings import no_writes, risk
 from postroom.errors import BrokerError, SettingsError
 
 from . import address, adoption, delays, expiry, policies, probes, topology
+from .ack_timeout import parse_version
 from .amqp.connection import AMQPConnection
 from .browse import QueueBrowser
 from .connecting import CannotConnect, reach
 from .declaring import HOW_TO_REPLACE, Declaration, DeclarationConflict, flush
 from .notices import BLOCKED_CHECK_INTERVAL
 from .sender import BLOCKED
-from .subscription import parse_version
 
 if TYPE_CHECKING:
     from .management import Management

@@ -14,7 +14,7 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 
 from . import adoption, delays, topology
-from .subscription import DEFAULT_TIMEOUT
+from .ack_timeout import DEFAULT_TIMEOUT
 
 if TYPE_CHECKING:
     from .management import Management

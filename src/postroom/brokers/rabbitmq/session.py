@@ -23,6 +23,7 @@ from postroom.brokers.session import Delivery, InHandLimit, KeyDemand, Listener,
 from postroom.errors import BrokerError, SettingsError
 
 from . import absences, expiry, messages, notices, topology, unroutable
+from .ack_timeout import TIMEOUT_ADVICE, in_hand_limit
 from .amqp.connection import AMQPConnection, Channel, NotFound, NotPermitted, RequestTimeout
 from .browse import QueueBrowser
 from .cancelled_events import CancelledEvent, CancelledEvents
@@ -34,7 +35,7 @@ from .republish import Republisher
 from .rotation import CarefulReader
 from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, ShardShare
 from .starts import StartNotes
-from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, RabbitMQSubscription, Tag, in_hand_limit
+from .subscription import MAX_BACKOFF, RabbitMQSubscription, Tag
 from .suspects import SuspectNotes
 
 POLL_INTERVAL: Final = 60.0  # a notice can be lost, so all is polled that is not known to be missing

@@ -6,39 +6,29 @@ consumer that gets a redelivered event searches the stream for it.
 """
 
 import asyncio
-import hashlib
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message, new_id
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
-from . import topology
+from . import note_stream
 from .amqp.connection import AMQPConnection, NotPermitted
-from .browse import STALL_TIMEOUT, QueueBrowser
-from .confirms import ConfirmChannel
 from .connecting import ConnectionFactory, backoffs, log
-from .declaring import declare_all
-from .declaring import queue as declared
-from .streams import PREFETCH, entries, has_replica
+from .declaring import Declaration
+from .note_stream import AlarmError, NoteStream, digest
+from .streams import PREFETCH
 
-STREAM: Final = {"x-queue-type": "stream", "x-max-length-bytes": 16 << 20, "x-stream-max-segment-size-bytes": 2 << 20}
-"""Room for some 100,000 notes. RabbitMQ deletes the oldest."""
+MAX_BYTES: Final = 16 << 20  # room for some 100,000 notes
 RENEW_INTERVAL: Final = 10.0  # seconds after which the notes of events that are still held are written again
-ALARM_INTERVAL: Final = 0.5  # seconds between checks whether an alarm holds up a note
 
 
 def stream_of(queue: str) -> str:
     return f"postroom.starts.{queue}"
 
 
-async def declare(connection: AMQPConnection, queue: str) -> None:
-    """Declares the stream for a queue's notes. The exchanges must exist. Raises BrokerError."""
-    stream = stream_of(queue)
-    await declare_all(connection, [declared(stream, STREAM, [(topology.EXCHANGE, stream)])])
+def declaration(queue: str) -> Declaration:
+    return note_stream.declaration(stream_of(queue), MAX_BYTES)
 
 
 class StartNotes:
@@ -48,16 +38,8 @@ class StartNotes:
         self, queue: str, connection: Callable[[], Awaitable[AMQPConnection]], connect: ConnectionFactory
     ) -> None:
         self._queue = queue
-        self._stream = stream_of(queue)
-        self._connection = connection
-        self._connect = connect
-        self._confirms: ConfirmChannel | None = None
-        self._opening = asyncio.Lock()
-        self._reading = asyncio.Lock()
+        self._stream = NoteStream(declaration(queue), connection, connect)
         self._noted: list[Delivery] = []
-        self._read = bytearray()  # the notes up to ``_offset``; kept while redeliveries arrive
-        self._offset: int | None = None
-        self._read_at = 0.0
         self._warned = ""
 
     async def write(self, deliveries: Sequence[Delivery]) -> bool:
@@ -73,23 +55,21 @@ class StartNotes:
             if len(_held(deliveries)) < len(deliveries):
                 break
             try:
-                await self._publish(b"".join(map(_hash, deliveries)))
+                await self._stream.write(b"".join(digest(delivery.message) for delivery in deliveries))
+                self._warned = ""
             except (BrokerError, SettingsError) as error:
                 self._warn(error)
-                if not isinstance(error, _Alarm) and not _is_forbidden(error):
+                if not isinstance(error, AlarmError) and not _is_forbidden(error):
                     await asyncio.sleep(seconds)
                     continue
             return len(_held(deliveries)) == len(deliveries)
         return False
 
     async def renew(self) -> None:
-        """Periodically writes the notes of events that are still held again, so that they stay in the stream, and
-        frees the cache of read notes once it is unused. Runs until cancelled."""
+        """Periodically writes the notes of events that are still held again, so that they stay in the stream. Runs
+        until cancelled."""
         while True:
             await asyncio.sleep(RENEW_INTERVAL)
-            if not self._reading.locked() and time.monotonic() - self._read_at > RENEW_INTERVAL:
-                self._read = bytearray()
-                self._offset = None
             held = _held(self._noted)
             self._noted = []
             if held:
@@ -97,70 +77,24 @@ class StartNotes:
 
     async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         """Returns the deliveries that have a note, or all of them if this account may not use the stream."""
-        asked_at = time.monotonic()
-        async with self._reading:
-            for seconds in backoffs():
-                if self._read_at > asked_at or not _held(deliveries):
-                    break
-                try:
-                    await self._catch_up()
-                except (BrokerError, SettingsError) as error:
-                    self._warn(error)
-                    if _is_forbidden(error):
-                        return deliveries
-                    await asyncio.sleep(seconds)
-            return [delivery for delivery in deliveries if _hash(delivery) in self._read]
-
-    async def _catch_up(self) -> None:
-        """Adds the stream's new notes to the cache, up to an end marker that it publishes first, because a stream
-        does not tell a reader where it ends. Raises BrokerError."""
-        began_at = time.monotonic()
-        end_marker = new_id().encode()
-        await self._publish(end_marker)
-        async with await self._connect("starts", has_replica(self._stream)) as connection:
-            start = "first" if self._offset is None else self._offset + 1
-            browser = await QueueBrowser.on(connection, self._stream, PREFETCH, start)
-            while page := await browser.page(timeout=STALL_TIMEOUT):
-                notes = entries(browser, page)
-                self._read += b"".join(note.message.body for note in notes)
-                self._offset = notes[-1].offset
-                if any(note.message.body == end_marker for note in notes):
-                    self._read_at = began_at
-                    return
-        raise BrokerError(f"RabbitMQ does not hand out the stream {self._stream!r}: it may have no leader")
-
-    async def _publish(self, note: bytes) -> None:
-        connection = await self._connection()
-        if connection.blocked:
-            raise _Alarm("RabbitMQ has a memory or disk alarm")
-        sending = asyncio.ensure_future(self._send(connection, Message("note", note, {}, time.time())))
-        try:
-            while True:
-                done, _ = await asyncio.wait([sending], timeout=ALARM_INTERVAL)
-                if done:
-                    break
-                if connection.blocked:
-                    raise _Alarm("RabbitMQ has a memory or disk alarm")
-            sending.result()
-        except BrokerError:
-            self._confirms = None  # the stream may have been deleted
-            raise
-        finally:
-            sending.cancel()
-        self._warned = ""
-
-    async def _send(self, connection: AMQPConnection, note: Message) -> None:
-        async with self._opening:
-            confirms = self._confirms
-            if confirms is None or not confirms.open:
-                await declare(connection, self._queue)
-                confirms = self._confirms = await ConfirmChannel.on(connection)
-        await confirms.republish(note, {}, topology.EXCHANGE, self._stream)
+        backoff = backoffs()
+        while _held(deliveries):
+            try:
+                notes = await self._stream.read()
+            except (BrokerError, SettingsError) as error:
+                self._warn(error)
+                if _is_forbidden(error):
+                    return deliveries
+                await asyncio.sleep(next(backoff))
+            else:
+                self._warned = ""
+                return [delivery for delivery in deliveries if digest(delivery.message) in notes]
+        return []
 
     def _warn(self, error: Exception) -> None:
         if str(error) != self._warned:
             self._warned = str(error)
-            if isinstance(error, _Alarm):
+            if isinstance(error, AlarmError):
                 effect = "A job that starts now may run again if this worker is killed"
             elif _is_forbidden(error):
                 effect = "Every redelivered job counts as started"
@@ -169,19 +103,9 @@ class StartNotes:
             log.warning("the starts of %s cannot be recorded or read: %s. %s", self._queue, error, effect)
 
 
-class _Alarm(BrokerError):
-    """RabbitMQ accepts no publishes for now."""
-
-
 def _held(deliveries: Iterable[Delivery]) -> list[Delivery]:
     return [delivery for delivery in deliveries if delivery.tag.subscription.holds(delivery.tag)]
 
 
 def _is_forbidden(error: Exception) -> bool:
     return isinstance(error, NotPermitted) or isinstance(error.__cause__, NotPermitted)
-
-
-def _hash(delivery: Delivery) -> bytes:
-    message = delivery.message
-    event = f"{message.id} {h.number(message.headers, h.GENERATION)} {message.published}"
-    return hashlib.blake2b(event.encode("utf-8", "surrogatepass"), digest_size=8).digest()

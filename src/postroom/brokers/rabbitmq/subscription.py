@@ -1,18 +1,18 @@
 """A session's subscription to one queue: a channel, the AMQP consumer on it, and the unsettled deliveries."""
 
 import asyncio
-import re
-from collections import OrderedDict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, Protocol
 
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
-from postroom.brokers.session import Delivery, InHandLimit, Listener
+from postroom.brokers.session import Delivery, Listener
 from postroom.errors import BrokerError
 
 from . import adoption, delays, due_times, messages, topology
+from .ack_timeout import CONSUMER_TIMEOUT
+from .acks import Acks
 from .amqp import frames
 from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeout
 from .amqp.frames import Delivered
@@ -20,25 +20,9 @@ from .connecting import backoffs
 
 ACK_BATCH_SIZE: Final = 100  # this many acknowledgements are sent without waiting for more
 ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collected
-MAX_ACK_DELAY: Final = 0.05  # seconds that an acknowledgement waits to be sent with those of earlier deliveries
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
 BUSY_TIMEOUT: Final = 0.25  # seconds at full prefetch without progress; then other consumers get urgent events
 HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
-
-
-# RabbitMQ redelivers an event that is not acknowledged within consumer_timeout. We ask for the largest value that
-# every version accepts, in milliseconds, so that only the handler's own time limit ends a job.
-CONSUMER_TIMEOUT: Final = 2**31 - 1
-DEFAULT_TIMEOUT: Final = 1800.0  # seconds: RabbitMQ's own setting. A client cannot read it
-LIFTED_SINCE: Final = (4, 3)  # from this version on, a consumer may set its own
-
-_HOW_TO_RAISE_TIMEOUT: Final = (
-    "set consumer_timeout in rabbitmq.conf to more milliseconds than a job takes (consumer_timeout = 86400000 is a"
-    " day) and restart the node, or, from RabbitMQ 3.12 on, set a policy with consumer-timeout"
-)
-TIMEOUT_ADVICE: Final = (
-    f". A job took longer than that. It goes on, and its outcome counts when it comes back; {_HOW_TO_RAISE_TIMEOUT}"
-)
 
 
 class Tag(Struct, eq=False):
@@ -460,84 +444,7 @@ class RabbitMQSubscription:
             await asyncio.sleep(0.005)
 
 
-class Acks:
-    """Tracks the unsettled delivery tags of one channel, and which of them one ``multiple`` ack can cover."""
-
-    def __init__(self) -> None:
-        self._order: deque[int] = deque()  # in delivery order; settled tags stay while behind an unfinished one
-        self._in_hand: set[int] = set()
-        self._finished: OrderedDict[int, float] = OrderedDict()  # tag: when it finished, earliest first
-
-    def __contains__(self, tag: int) -> bool:
-        return tag in self._in_hand
-
-    @property
-    def in_hand(self) -> int:
-        return len(self._in_hand)
-
-    @property
-    def unsent(self) -> int:
-        """The number of finished deliveries whose acknowledgements have not been sent."""
-        return len(self._finished)
-
-    def delivered(self, tags: Sequence[int]) -> None:
-        self._order.extend(tags)
-        self._in_hand.update(tags)
-
-    def finish(self, tags: Iterable[int], now: float) -> None:
-        """Marks the tags as ready to be acknowledged. Ignores tags that are not in hand."""
-        finished = self._in_hand.intersection(tags)
-        self._in_hand -= finished
-        self._finished.update(dict.fromkeys(sorted(finished), now))
-
-    def drop(self, tag: int) -> None:
-        """Forgets a tag that the caller settles by itself."""
-        self._in_hand.remove(tag)
-
-    def take(self, now: float) -> tuple[int | None, list[int]]:
-        """Removes and returns the tags to acknowledge now: one for a ``multiple`` ack, or None, and a list of tags
-        that have waited too long behind an unfinished delivery and need an ack each."""
-        multiple_tag = None
-        order = self._order
-        in_hand = self._in_hand
-        finished = self._finished
-        while order and order[0] not in in_hand:
-            tag = order.popleft()
-            if finished.pop(tag, None) is not None:
-                multiple_tag = tag
-        single_tags = []
-        while self._finished:
-            tag, finished_at = next(iter(self._finished.items()))
-            if now - finished_at < MAX_ACK_DELAY:
-                break
-            del self._finished[tag]
-            single_tags.append(tag)
-        return multiple_tag, single_tags
-
-    def next_due(self) -> float | None:
-        """Returns when the oldest unsent acknowledgement is due, or None if there is none."""
-        for since in self._finished.values():
-            return since + MAX_ACK_DELAY
-        return None
-
-
 def may_lack_leader(error: BrokerError, connection: AMQPConnection) -> bool:
     """Returns whether subscribing has failed as it does for a queue without a leader: RabbitMQ either does not
     answer, or closes the whole connection."""
     return isinstance(error, RequestTimeout) or connection.crashed
-
-
-def parse_version(version: str) -> tuple[int, ...]:
-    """Returns the major and minor version: ``(3, 10)`` for ``3.10.8``."""
-    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
-
-
-def in_hand_limit(version: str) -> InHandLimit | None:
-    """Returns the acknowledgement timeout of this RabbitMQ version, or None if consumers can override it."""
-    if parse_version(version) >= LIFTED_SINCE:
-        return None
-    return InHandLimit(
-        DEFAULT_TIMEOUT,
-        f"RabbitMQ {version} hands a job out again that a worker holds for longer than its consumer_timeout, which is"
-        f" 30 minutes unless you have raised it: {_HOW_TO_RAISE_TIMEOUT}, or give the job a lower timeout",
-    )
