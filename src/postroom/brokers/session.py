@@ -131,6 +131,11 @@ class Session(ABC):
         The listener may only give back the latest events of an ordered key. Before a queue gains or loses ``keys``
         or their order, the listener must unsubscribe, settle all its events, and ``flush``."""
 
+    def set_slots(self, queue: str, slots: int) -> None:  # noqa: B027 - optional
+        """Says how many events of a subscribed queue the listener can start at once; by default, the whole prefetch.
+        A broker on which a change of the prefetch is costly may deliver less than the prefetch, as long as that
+        fills the slots."""
+
     @abstractmethod
     def unsubscribe(self, queue: str) -> None:
         """Stops receiving events of ``queue``. The session keeps the events that it already holds."""
@@ -183,8 +188,8 @@ class Session(ABC):
 
     @abstractmethod
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
-        """Requeues events that have not started, at their original positions. If the broker allows it, this does not
-        increase ``Delivery.returns``. Does not wait for the broker."""
+        """Requeues events that have not started, at their original positions. This never raises
+        ``Delivery.returns`` above one, so it makes no event a suspect. Does not wait for the broker."""
 
     @property
     def in_hand_limit(self) -> InHandLimit | None:

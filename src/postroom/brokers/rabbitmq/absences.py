@@ -15,8 +15,8 @@ Release 0.6 sends notices about pauses and urgent queues, but none about its oth
 """
 
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
+from contextlib import aclosing, suppress
 from typing import Final, TypeVar
 
 import msgspec
@@ -154,21 +154,30 @@ def is_optional(name: str) -> bool:
 
 async def look_up(connection: AMQPConnection, lookup: Lookup) -> set[Resource] | None:
     """Returns what a worker knows to be missing, or None if no worker listens. Raises BrokerError."""
+    deadline = time.monotonic() + ANSWER_TIMEOUT
+    with suppress(msgspec.MsgspecError):
+        async with aclosing(broadcast(connection, msgspec.json.encode(lookup), ANSWER_TIMEOUT)) as pages:
+            async for page in pages:
+                if page:
+                    return msgspec.json.decode(page[0], type=set[Resource])
+    if time.monotonic() >= deadline:
+        raise BrokerError("no worker has said which queues are missing")
+    return None
+
+
+async def broadcast(connection: AMQPConnection, question: bytes, seconds: float) -> AsyncGenerator[list[bytes]]:
+    """Sends a question to all workers, and yields the new answers every few milliseconds, for up to ``seconds``. It
+    ends at once if no worker listens. Raises BrokerError."""
     answers = await QueueBrowser.on(connection, topology.REPLIES, 0, no_ack=True)
     returned = []
     answers.channel.on_return = lambda method, _: returned.append(method)
-    body = msgspec.json.encode(lookup)
-    answers.channel.publish(topology.EXCHANGE, ROUTING_KEY, body, mandatory=True, reply_to=topology.REPLIES)
-    deadline = time.monotonic() + ANSWER_TIMEOUT
-    with suppress(NotFound, msgspec.MsgspecError):
-        while not returned:
-            for _, _, answer, _, _ in await answers.page(timeout=POLL_INTERVAL):
-                return msgspec.json.decode(answer, type=set[Resource])
+    answers.channel.publish(topology.EXCHANGE, ROUTING_KEY, question, mandatory=True, reply_to=topology.REPLIES)
+    deadline = time.monotonic() + seconds
+    with suppress(NotFound):
+        while not returned and time.monotonic() < deadline:
+            yield [body for _, _, body, *_ in await answers.page(timeout=POLL_INTERVAL)]
             if connection.blocked:
                 connection.abort("RabbitMQ has an alarm")
-            if time.monotonic() > deadline:
-                raise BrokerError("no worker has said which queues are missing")
-    return None
 
 
 async def report(connection: AMQPConnection, lookup: Lookup, resources: Collection[Resource]) -> None:

@@ -9,6 +9,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
+from msgspec import structs
+
 from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.url import masked
 from postroom.base.wire.message import Message, new_id
@@ -19,7 +21,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
-from postroom.brokers.questions import AnswerCallback, CancelMode, Question
+from postroom.brokers.questions import AnswerCallback, CancelMode, Question, ReportQuestion
 from postroom.brokers.reported_events import all_reported_unfinished, reported_unfinished
 from postroom.brokers.session import Listener, Session
 from postroom.errors import BrokerError, PublishError
@@ -28,6 +30,7 @@ from . import (
     absences,
     address,
     cancelled_events,
+    census,
     control,
     dead_letters,
     delayed_events,
@@ -173,18 +176,31 @@ class RabbitMQBroker(Broker):
                     answers[queue] = sampled_figures
         if unsampled := [queue for queue in queues if queue not in answers]:
             answers |= self._inspect(unsampled, control.all_figures, unsampled, self._declared)
-        for queue, figures in answers.items():
-            if queue in samples and isinstance(figures, Figures):
-                answers[queue] = control.with_activity(figures, samples, queue)
+        counted = {queue: figures for queue, figures in answers.items() if isinstance(figures, Figures)}
+        workers = self._count_workers({queue: figures.consumers for queue, figures in counted.items()})
+        for queue, figures in counted.items():
+            answers[queue] = structs.replace(control.with_activity(figures, samples, queue), consumers=workers[queue])
         return {queue: answers[queue] for queue in queues}
 
     def consumer_counts(self, queues: Sequence[str]) -> dict[str, int]:
-        return self._request(control.consumers, queues)
+        return self._count_workers(self._request(control.consumers, queues))
+
+    def _count_workers(self, consumers: dict[str, int]) -> dict[str, int]:
+        """Returns the number of workers of each queue, or that of its AMQP ``consumers`` if they cannot be asked."""
+        doubtful_counts = {queue: count for queue, count in consumers.items() if count > 1}
+        if not doubtful_counts:
+            return consumers
+        return consumers | (self._ask_workers(census.count_workers, doubtful_counts) or {})
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Broadcasts a question to the consumers, and passes their answers to ``take`` for up to ``seconds``. Needs
         write permission on ``postroom.control``. Raises MissingQueue if the event's queue does not exist."""
-        self._request(notices.ask, question, seconds, take)
+        worker_count = None
+        if not isinstance(question, ReportQuestion):  # All workers of its queue answer.
+            _, consumers = self._request(topology.counts, question.queue)
+            worker_count = self._count_workers({question.queue: consumers})[question.queue]
+        if worker_count != 0:
+            self._request(notices.ask, question, worker_count, seconds, take)
 
     def delayed(self, age: float = 0.0) -> int:
         if age >= SAMPLE_INTERVAL and (samples := self._ask_management(lambda management: management.samples())):
@@ -373,15 +389,7 @@ class RabbitMQBroker(Broker):
         """Like ``_request``, but does not ask RabbitMQ for the parts of ``queues`` that a worker knows to be missing.
         ``may_assume`` selects those parts by their names."""
         lookup = absences.Lookup(new_id(), list(queues))
-
-        async def look_up(connection: AMQPConnection) -> set[Resource] | None:
-            try:
-                return await absences.look_up(connection, lookup)
-            except BrokerError:
-                self._look_up_after = time.monotonic() + LOOKUP_RETRY_DELAY
-                return None
-
-        missing = self._request(look_up) if time.monotonic() >= self._look_up_after else None
+        missing = self._ask_workers(absences.look_up, lookup)
         if missing is None:
             return self._request(work, *arguments)
 
@@ -395,6 +403,20 @@ class RabbitMQBroker(Broker):
             return result
 
         return self._request(work_quietly)
+
+    def _ask_workers(self, ask: Callable[[AMQPConnection, *Ts], Awaitable[T]], *arguments: *Ts) -> T | None:
+        """Like ``_request``, for a broadcast that is not essential. Returns None if it fails, or has just failed."""
+
+        async def try_asking(connection: AMQPConnection) -> T | None:
+            try:
+                return await ask(connection, *arguments)
+            except BrokerError:
+                self._look_up_after = time.monotonic() + LOOKUP_RETRY_DELAY
+                return None
+
+        if time.monotonic() < self._look_up_after:
+            return None
+        return self._request(try_asking)
 
     async def _connect(self, role: str, check_node: NodeCheck | None = None) -> AMQPConnection:
         for password in address.passwords(self._url, self._secrets):

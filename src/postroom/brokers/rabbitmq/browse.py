@@ -61,7 +61,7 @@ class BrowsedEvent(Struct, gc=False):
 def seen(page: Sequence[Delivered]) -> list[BrowsedEvent]:
     return [
         BrowsedEvent(tag, key, properties, bool(redelivered), *messages.decode(properties, body))
-        for tag, properties, body, key, redelivered in page
+        for tag, properties, body, key, redelivered, _ in page
     ]
 
 

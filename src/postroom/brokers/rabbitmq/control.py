@@ -16,7 +16,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
-from . import absences, dead_letters, delays, notices, readers, starts, suspects, topology
+from . import absences, dead_letters, delays, notices, readers, returns, starts, suspects, topology
 from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, visit
 from .cancelled_events import CancelledEvents
@@ -42,6 +42,7 @@ async def declare(connection: AMQPConnection, queue: str, keys: bool, declared: 
         await delays.declare_ladder(connection)
         await topology.declare_probes(connection)
         await suspects.declare(connection)
+        await declare_all(connection, [returns.STREAM])
         await absences.announce(connection, map(delays.rung, range(delays.RUNGS)))
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)

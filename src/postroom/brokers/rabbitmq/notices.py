@@ -70,26 +70,23 @@ async def set_paused(connection: AMQPConnection, queue: str, paused: bool) -> No
         await flush(channel)
 
 
-async def ask(connection: AMQPConnection, question: Question, seconds: float, take: AnswerCallback) -> None:
-    """Broadcasts a question, and passes each answer to ``take``. Returns when that returns true, when all consumers
-    of an event's queue have answered, or after ``seconds``. Raises BrokerError if the consumers cannot be asked."""
-    consumers = None  # how many will answer, if known
-    if not isinstance(question, ReportQuestion):  # all consumers of its queue answer
-        _, consumers = await topology.counts(connection, question.queue)
-    if consumers == 0:
-        return
+async def ask(
+    connection: AMQPConnection, question: Question, worker_count: int | None, seconds: float, take: AnswerCallback
+) -> None:
+    """Broadcasts a question, and passes each answer to ``take``. Returns when that returns true, after
+    ``worker_count`` answers, or after ``seconds``. Raises BrokerError if the consumers cannot be asked."""
     answers = await QueueBrowser.on(connection, REPLIES, 0, no_ack=True)
     _publish(answers.channel, question, reply_to=REPLIES)
     deadline = time.monotonic() + seconds
     answer_count = 0
     try:
-        while answer_count != consumers and time.monotonic() < deadline:
+        while answer_count != worker_count and time.monotonic() < deadline:
             if connection.blocked:
                 raise BrokerError(
                     "RabbitMQ is low on memory or disk and has stopped all publishers, the workers' answers too: "
                     "rabbitmq-diagnostics alarms"
                 )
-            for _, _, body, _, _ in await answers.page(timeout=BLOCKED_CHECK_INTERVAL):
+            for _, _, body, *_ in await answers.page(timeout=BLOCKED_CHECK_INTERVAL):
                 answer_count += 1
                 with suppress(msgspec.MsgspecError):  # another version's answer, which means nothing to us
                     if take(str(answer_count), _answer_decoder.decode(body)):  # each consumer answers once
@@ -131,7 +128,7 @@ async def listen(
     await channel.call("queue_bind", queue=inbox.queue, exchange=topology.CONTROL)
 
     def on_messages(delivered: list[Delivered]) -> None:
-        for _, properties, body, key, _ in delivered:
+        for _, properties, body, key, *_ in delivered:
             address = h.text(messages.decode(properties, body)[0].headers, h.REPLY_TO)
             if key == absences.ROUTING_KEY.encode():
                 on_absences(body, address)

@@ -44,7 +44,7 @@ async def blocked(connection: AMQPConnection) -> list[str]:
     await channel.close()  # which waits until RabbitMQ has taken the probes
     deadline = time.monotonic() + TIMEOUT
     while pending_levels and (remaining := deadline - time.monotonic()) > 0:
-        for _, _, _, arrived_key, _ in await arrivals.page(timeout=remaining):
+        for _, _, _, arrived_key, *_ in await arrivals.page(timeout=remaining):
             pending_levels.pop(arrived_key, None)
     # An event may have entered an empty delay queue just before the probe, which then waits behind it.
     conclusive = await _worth_probing(connection) if pending_levels else []

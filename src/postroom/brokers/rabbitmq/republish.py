@@ -108,7 +108,7 @@ class Republisher:
         if subscription.form is not None:
             text = "%s %s returns to its queue in %g s: no copy of it can be published: %s"
             log.error(text, delivery.queue, delivery.message.id, GIVE_BACK_DELAY, why)
-            asyncio.get_running_loop().call_later(GIVE_BACK_DELAY, subscription.give_back, [delivery.tag])
+            asyncio.get_running_loop().call_later(GIVE_BACK_DELAY, subscription.give_back, [delivery])
             return False
         text = "%s %s is now a dead letter, as it is: no copy of it can be published: %s"
         log.error(text, delivery.queue, delivery.message.id, why)

@@ -97,7 +97,7 @@ class _RequestSender(Sender):
         return confirms
 
     def _answer(self, replies: Sequence[Delivered]) -> None:
-        for _, properties, body, _, _ in replies:
+        for _, properties, body, *_ in replies:
             self._pending.answer(*messages.decode_reply(properties, body))
 
     async def close(self) -> None:

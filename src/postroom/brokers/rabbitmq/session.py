@@ -3,10 +3,10 @@
 import asyncio
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -22,7 +22,7 @@ from postroom.brokers.questions import CancelMode, CancelQuestion, ReportQuestio
 from postroom.brokers.session import Delivery, InHandLimit, KeyDemand, Listener, Session
 from postroom.errors import BrokerError, SettingsError
 
-from . import absences, expiry, messages, notices, topology, unroutable
+from . import absences, census, expiry, messages, notices, topology, unroutable
 from .ack_timeout import TIMEOUT_ADVICE, in_hand_limit
 from .amqp.connection import AMQPConnection, Channel, NotFound, NotPermitted, RequestTimeout
 from .browse import QueueBrowser
@@ -32,17 +32,20 @@ from .declaring import DeclarationConflict
 from .dropped_letters import DroppedLetters
 from .extra_connections import ExtraConnections
 from .republish import Republisher
+from .returns import ReturnNotes
 from .rotation import CarefulReader
 from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, ShardShare
 from .starts import StartNotes
-from .subscription import MAX_BACKOFF, RabbitMQSubscription, Tag
+from .subscription import MAX_BACKOFF, RabbitMQSubscription
 from .suspects import SuspectNotes
+from .window import MEMORY_SECONDS
 
 POLL_INTERVAL: Final = 60.0  # a notice can be lost, so all is polled that is not known to be missing
 LEFTOVER_PREFETCH: Final = 8  # for each shard of a queue that has keys only in another release
 NO_RULES: Final = KeyRules()
 FULL_QUEUE_DELAY: Final = 1.0  # seconds by which a copy is delayed if its queue is full
 SHARDS_TIMEOUT: Final = 5.0  # seconds that a copy waits for new shards before it is published anyway
+ACK_LAG: Final = 0.15  # seconds within which an acknowledgement is sent and takes effect
 COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count should not end the others
 CLOSE_TIMEOUT: Final = 2  # seconds that ``close`` waits for copies, and then again for subscriptions
 JOIN_INTERVAL: Final = 0.1  # seconds between attempts to join the sessions that share a queue's shards
@@ -84,6 +87,7 @@ class RabbitMQSession(Session):
         self._rules: dict[str, KeyRules] = {}  # of each queue, at its latest ``subscribe``
         self._dropped = DroppedLetters(lambda: self._connection)
         self._notes = SuspectNotes(connect)
+        self.return_notes = ReturnNotes(self._republisher.connection, connect, self._warn_once)
         self._starts: dict[str, StartNotes] = {}
         self._cancelled = CancelledEvents(connect)
         self._undelivered: set[asyncio.Task[object]] = set()  # tasks that hold events which the listener has not seen
@@ -206,12 +210,14 @@ class RabbitMQSession(Session):
             deliveries = [delivery for delivery in deliveries if isinstance(delivery.tag.subscription, Shard)]
         marked = (delivery for delivery in deliveries if delivery.returns and h.is_suspect(delivery.message.headers))
         if suspects := [delivery for delivery in marked if not self._has_order_key(delivery)]:
-            self._withhold(self._background.start(self._deliver_with_notes(suspects)))
+            self.withhold(self._deliver_with_notes(suspects))
             deliveries = [delivery for delivery in deliveries if delivery not in suspects]
         if deliveries:
             self.listener.on_deliveries(deliveries)
 
-    def _withhold(self, task: "asyncio.Task[object]") -> None:
+    def withhold(self, work: Coroutine[Any, Any, None], tasks: BackgroundTasks | None = None) -> None:
+        """Starts work that holds events which the listener has not seen, as one of the ``tasks``."""
+        task = (tasks or self._background).start(work)
         self._undelivered.add(task)
         task.add_done_callback(self._undelivered.discard)
 
@@ -278,7 +284,7 @@ class RabbitMQSession(Session):
 
     def move_into_shard(self, delivery: Delivery) -> None:
         """Moves an event to the shard of its key. An event without a limit key gets an empty one."""
-        self._withhold(self._background.start(self._into_shard(delivery)))
+        self.withhold(self._into_shard(delivery))
 
     async def _into_shard(self, delivery: Delivery) -> None:
         if not isinstance(delivery.tag.subscription, Shard):
@@ -292,9 +298,9 @@ class RabbitMQSession(Session):
             self._republisher.reject(delivery, error)
 
     def count_return(self, delivery: Delivery) -> None:
-        """Replaces an event that an adopted queue has redelivered by a copy that records this: see ``adoption``."""
+        """Replaces a redelivered event by a copy that counts as returned once: see ``adoption``."""
         if not self._closing:
-            self._withhold(self._copying.start(self._count_return(delivery)))
+            self.withhold(self._count_return(delivery), self._copying)
 
     async def _count_return(self, delivery: Delivery) -> None:
         headers = {**delivery.message.headers, messages.RETURNED: True}
@@ -307,7 +313,7 @@ class RabbitMQSession(Session):
     def wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None:
         """Returns an event that has arrived early to the delay queues: see ``due_times``."""
         if not self._closing and self._without_cancelled([delivery]):
-            self._withhold(self._copying.start(self._wait_again(delivery, due, is_crowded_out=is_crowded_out)))
+            self.withhold(self._wait_again(delivery, due, is_crowded_out=is_crowded_out), self._copying)
 
     async def _wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None:
         if is_crowded_out:  # its copy will push out another event, which must not become a busy loop
@@ -318,16 +324,13 @@ class RabbitMQSession(Session):
             self._republisher.reject(delivery, error)
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
-        for subscription, tags in _by_subscription(deliveries).items():
-            subscription.finish(tags)
+        for subscription, own_deliveries in _by_subscription(deliveries).items():
+            subscription.finish([delivery.tag for delivery in own_deliveries])
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         in_order = sorted(deliveries, key=lambda delivery: delivery.tag.number)
-        for subscription, tags in _by_subscription(in_order).items():
-            if subscription.aligned:
-                subscription.give_back(tags)
-            else:
-                self._background.start(subscription.give_back_when_aligned(tags))
+        for subscription, own_deliveries in _by_subscription(in_order).items():
+            subscription.give_back(own_deliveries)
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         """Replaces the event by a copy with these headers, due in ``delay`` seconds. Returns False if the delivery
@@ -394,6 +397,12 @@ class RabbitMQSession(Session):
                 subscription.paused = None
             subscription.wanted = limit
             self.realign(subscription, fresh=fresh)
+
+    def set_slots(self, queue: str, slots: int) -> None:
+        subscription = self._subscriptions[queue]
+        if subscription.slots != slots:
+            subscription.slots = slots
+            self.realign(subscription)
 
     def _add(self, subscription: RabbitMQSubscription) -> None:
         subscription.position = len(self._subscriptions)
@@ -628,7 +637,7 @@ class RabbitMQSession(Session):
             self._background.start(self._republisher.reply(address, "", reply, "a question to workers"))
 
     def _on_absences(self, body: bytes, address: str) -> None:
-        answer = self._absences.receive(body)
+        answer = census.answer(body, self._count_consumers) or self._absences.receive(body)
         if answer is not None and address:
             self._background.start(self._republisher.reply(address, "", Reply({}, answer), "a lookup"))
 
@@ -696,9 +705,30 @@ class RabbitMQSession(Session):
         connection = self._connection
         if connection is None or not connection.alive:
             return False
-        own_consumers = int(queue in self._subscriptions and self._subscriptions[queue].wanted is not None)
-        _, consumers = await self.count(connection, queue)
-        return consumers > own_consumers
+        subscription = self._subscriptions.get(queue)
+        if subscription is None:
+            _, consumers = await self.count(connection, queue)
+            return consumers > 0
+        # RabbitMQ counts a replaced consumer a little longer than we hold its deliveries.
+        window = subscription.window
+        if not subscription.aligned or window.count_consumers(self._loop.time() - ACK_LAG) > 1:
+            await asyncio.sleep(2 * ACK_LAG)
+        asked_at = self._loop.time()
+        ready, consumers = await self.count(connection, queue)
+        if ready and subscription.holds_spare:
+            return False
+        return consumers > window.count_consumers(asked_at - ACK_LAG)
+
+    def _count_consumers(self, queues: list[str]) -> census.Answer:
+        """Returns this session's part of the consumers of those of the queues on which it has had any recently."""
+        now = self._loop.time()
+        answer = {}
+        for queue in self._subscriptions.keys() & queues:
+            window = self._subscriptions[queue].window
+            recent_count = window.count_consumers(now - MEMORY_SECONDS)
+            if recent_count:
+                answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)
+        return answer
 
     async def count(self, connection: AMQPConnection, queue: str) -> tuple[int, int]:
         """Returns a queue's numbers of ready events and consumers. Both are 0 if the queue is missing, or if this
@@ -718,8 +748,8 @@ def _needs_shards(rules: KeyRules) -> bool:
     return rules.ordered or rules.throttle is not None
 
 
-def _by_subscription(deliveries: Sequence[Delivery]) -> dict[RabbitMQSubscription, list[Tag]]:
-    grouped: dict[RabbitMQSubscription, list[Tag]] = {}
+def _by_subscription(deliveries: Sequence[Delivery]) -> dict[RabbitMQSubscription, list[Delivery]]:
+    grouped: dict[RabbitMQSubscription, list[Delivery]] = {}
     for delivery in deliveries:
-        grouped.setdefault(delivery.tag.subscription, []).append(delivery.tag)
+        grouped.setdefault(delivery.tag.subscription, []).append(delivery)
     return grouped

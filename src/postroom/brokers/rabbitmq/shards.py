@@ -8,7 +8,7 @@ which keeps the order, and the other gives the shard up.
 A shard's urgent events are in a second queue, whose active consumer may be the other session. So a session passes
 urgent events on only after a delivery from the shard itself has proved that it is the shard's active consumer.
 
-An ordered event that kills its whole consumer runs in isolation from its fifth redelivery on, and only a policy's
+An ordered event that kills its whole consumer runs in isolation from its third redelivery on, and only a policy's
 ``delivery-limit`` makes it a dead letter. Where accounts that may not create a queue cannot declare it passively
 either (RabbitMQ 4.2.6 and 4.3.0), one session may get all shards.
 """
@@ -44,9 +44,6 @@ STANDBY_TIMEOUT: Final = 2.0
 """Seconds that a session with a shard's urgent events waits for a delivery from the shard itself. If none arrives,
 another session is the active consumer."""
 
-FREE_REDELIVERIES: Final = 3
-"""Redeliveries after the first that do not count as crashes. Giving up a shard redelivers every event in hand."""
-
 
 class Shard(RabbitMQSubscription):
     """The subscription to one shard. To give the shard up, it waits until none of its events is running and then
@@ -67,12 +64,12 @@ class Shard(RabbitMQSubscription):
         self.events_of = events_of
         self.received = False  # an event has arrived since the last rebalancing
         self._active = False  # a delivery from the shard itself has proved that this is the active consumer
-        self.beyond = 1  # always take urgent events: the limits decide which events start
+        self.slots = 0  # The limits decide which events start, so both windows have the whole prefetch.
 
     @property
     def idle(self) -> bool:
         """Whether this session does not consume the shard. A channel may be left from an abandoned attempt."""
-        return self.wanted is None and self._consumer is None and not self.unresponsive
+        return self.wanted is None and self._limit is None and not self.unresponsive
 
     @property
     def in_hand(self) -> int:
@@ -83,9 +80,9 @@ class Shard(RabbitMQSubscription):
         """Whether RabbitMQ may deliver more. False until this session is known to be the single active consumer."""
         return self._active and super().free
 
-    def give_back(self, tags: Sequence[Tag]) -> None:
+    def give_back(self, deliveries: Sequence[Delivery]) -> None:
         """Requeues these deliveries by giving up the whole shard, which preserves their order."""
-        self._kept += sum(self.holds(tag) for tag in tags)
+        self._kept += sum(self.holds(delivery.tag) for delivery in deliveries)
         if not self._leaving:
             self.give_up()
 
@@ -94,18 +91,15 @@ class Shard(RabbitMQSubscription):
         self.wanted = None
         self._session.realign(self)
 
-    async def _leave(self, channel: Channel, consumer: str | None) -> None:
+    async def _leave(self, channel: Channel) -> None:
         """Waits until the shard has all acknowledgements (see ``Channel.close``), and cancels the consumer of urgent
         events. Cancelling the shard's own consumer would requeue its deliveries in flight ahead of the rest, so this
         adds a standby consumer and cancels that."""
-        if consumer is not None:
+        if self.window.size:
             standby = self._next_tag()
             await channel.call("basic_consume", queue=self.queue, consumer_tag=standby)
             await channel.call("basic_cancel", consumer_tag=standby)
-        await self._cancel_urgent()
-
-    async def give_back_when_aligned(self, tags: Sequence[Tag]) -> None:
-        self.give_back(tags)
+        await self._cancel(self._urgent_window)
 
     def _clear(self) -> None:
         super()._clear()
@@ -118,7 +112,7 @@ class Shard(RabbitMQSubscription):
         if channel is not self._channel:
             return
         self.received = True
-        if not self._active and not all(key.endswith(self._urgent_keys) for *_, key, _ in delivered):
+        if not self._active and not all(key.endswith(self._urgent_keys) for _, _, _, key, *_ in delivered):
             self._active = True
             self._taken_over = channel.connection.loop.time() + TAKEOVER_DELAY
         super()._on_messages(channel, delivered)
@@ -127,7 +121,7 @@ class Shard(RabbitMQSubscription):
         """Passes the deliveries to the session, or holds them back until no other session can be working on the
         shard. While the shard is paused or being given up, they stay in hand until the channel closes."""
         loop = asyncio.get_running_loop()
-        self._note_returns(deliveries)
+        self._note_inheritance(deliveries)
         if self._leaving or self.wanted is None or self.paused is not False:
             self._kept += len(deliveries)
             return
@@ -147,15 +141,13 @@ class Shard(RabbitMQSubscription):
             self._probe = None
             super()._pass_on(deliveries)
 
-    def _note_returns(self, deliveries: list[Delivery]) -> None:
-        """Notes whether another consumer had any of these events last, and lowers each redelivery count by
-        ``FREE_REDELIVERIES``, but not below 1."""
+    def _note_inheritance(self, deliveries: list[Delivery]) -> None:
+        """Notes whether another consumer had any of these events last."""
         for delivery in deliveries:
-            count = delivery.returns
+            count = delivery.tag.returns
             self._recent[delivery.message.id, count] = delivery.tag
             if count:
                 self._inherited = self._inherited or (delivery.message.id, count - 1) not in self._recent
-                delivery.returns = max(1, count - FREE_REDELIVERIES)
         if len(self._recent) > 4 * SHARD_PREFETCH:
             self._recent = {event: tag for event, tag in self._recent.items() if self.holds(tag)}
 
@@ -189,7 +181,11 @@ class Shard(RabbitMQSubscription):
         if not await probably_exists(declared(self.queue, {}), connection):
             await topology.declare_shards(connection, self.events_of)
 
-    async def _cancel(self, consumer: str | None) -> None:
+    async def _change(self, limit: int | None) -> None:
+        """Takes the shard with this prefetch, or gives it up if it has been taken."""
+        if self._limit is None:
+            await super()._change(limit)
+            return
         channel = self._channel
         self._leaving = True
         self._kept += len(self._end_wait())
@@ -201,9 +197,6 @@ class Shard(RabbitMQSubscription):
                 await self.close()
         finally:
             self._leaving = False
-
-    async def _change(self, limit: int) -> None:
-        await self._cancel(self._consumer)
 
 
 class ShardShare:

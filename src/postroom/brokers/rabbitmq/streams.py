@@ -177,7 +177,7 @@ def entries(browser: QueueBrowser, page: list[Delivered]) -> list[Entry]:
 
 
 def _entry(delivered: Delivered) -> Entry:
-    _, properties, body, _, _ = delivered
+    _, properties, body, *_ = delivered
     message, _, named = messages.decode(properties, body)
     offset = message.headers.pop(OFFSET)
     assert isinstance(offset, int)

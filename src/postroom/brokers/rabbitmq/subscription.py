@@ -1,8 +1,8 @@
-"""A session's subscription to one queue: a channel, the AMQP consumer on it, and the unsettled deliveries."""
+"""A session's subscription to one queue: a channel, the AMQP consumers on it, and the unsettled deliveries."""
 
 import asyncio
-from collections.abc import Sequence
-from typing import Final, Protocol
+from collections.abc import Coroutine, Sequence
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
@@ -10,27 +10,34 @@ from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery, Listener
 from postroom.errors import BrokerError
 
-from . import adoption, delays, due_times, messages, topology
+from . import adoption, delays, due_times, messages, returns, topology
 from .ack_timeout import CONSUMER_TIMEOUT
 from .acks import Acks
 from .amqp import frames
 from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeout
 from .amqp.frames import Delivered
 from .connecting import backoffs
+from .returns import ReturnNotes
+from .window import MAX_CONSUMERS, Window
 
 ACK_BATCH_SIZE: Final = 100  # this many acknowledgements are sent without waiting for more
 ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collected
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
 BUSY_TIMEOUT: Final = 0.25  # seconds at full prefetch without progress; then other consumers get urgent events
+IDLE_TIMEOUT: Final = 1.0  # seconds without an event in hand; then one AMQP consumer gets the whole prefetch again
+QUIET_TIMEOUT: Final = 0.05  # seconds in which the deliveries in flight arrive
+QUIET_INTERVAL: Final = 0.002  # seconds between checks whether they have
 HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
 
 
 class Tag(Struct, eq=False):
-    """A delivery tag, with the channel on which it is valid."""
+    """A delivery tag, with the channel on which it is valid. ``returns`` is RabbitMQ's count, which includes the
+    harmless ones."""
 
     subscription: "RabbitMQSubscription"
     channel: Channel
     number: int
+    returns: int
 
 
 class SubscriptionOwner(Protocol):
@@ -38,7 +45,9 @@ class SubscriptionOwner(Protocol):
 
     name: str
     listener: Listener
+    return_notes: ReturnNotes
 
+    def withhold(self, work: Coroutine[Any, Any, None]) -> None: ...
     def arrived(self, deliveries: list[Delivery]) -> None: ...
     def give_back(self, deliveries: Sequence[Delivery]) -> None: ...
     def move_into_shard(self, delivery: Delivery) -> None: ...
@@ -60,6 +69,7 @@ class RabbitMQSubscription:
         self.events_of = queue  # the queue's name for the listener
         self.wanted: int | None = None
         self.beyond = 0  # see ``Session.subscribe``
+        self.slots: int | None = None  # see ``Session.set_slots``
         self.paused: bool | None = None  # not known yet
         self.reported_paused = False
         self.form: str | None = None  # set if the queue is known to be adopted
@@ -74,25 +84,29 @@ class RabbitMQSubscription:
         self._align_lock = asyncio.Lock()
         self._consumers = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._busy: asyncio.TimerHandle | None = None  # ends the subscription to urgent events
+        self._standstill: asyncio.TimerHandle | None = None  # see ``_room_changed``
         self._channel: Channel | None = None
         self._may_not_take_urgent = False
         self._clear()
 
     def _clear(self) -> None:
         self._channel = None
-        self._consumer: str | None = None
-        self._limit: int | None = None
+        self._limit: int | None = None  # the prefetch that is in force
+        self.window = Window(self.queue)
+        # Urgent events have their own queue, so they still arrive when the other window is full.
+        self._urgent_window = Window(topology.urgent(self.queue))
         # Whether the urgent queue exists, or None if that is unknown.
         self.has_urgent: bool | None = False if self._may_not_take_urgent else None
-        self._urgent: str | None = None  # the consumer tag for that queue
+        self._must_resize = False
         self._holding_back = self._changes = False
         self._acks = Acks()
+        self._unexamined: list[Delivery] = []  # these wait for ``ReturnNotes``, or behind an event that does
+        self._returning: list[Delivery] = []  # ``align`` requeues these
         self._late: list[int] = []  # suspects that came after the subscription had ended
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._cancel_busy()
+        self._cancel_standstill()
 
     def lose(self) -> Channel | None:
         """Invalidates all deliveries. Returns the channel, which the caller must close if it is still open."""
@@ -127,13 +141,22 @@ class RabbitMQSubscription:
     @property
     def free(self) -> bool:
         """Whether the subscription is active and below its prefetch, so that RabbitMQ may deliver more."""
-        unsettled = self._acks.in_hand + self._acks.unsent
-        return self._limit is not None and self.aligned and unsettled < self._limit
+        return self._limit is not None and self.aligned and not self._is_full(self.window)
+
+    def _is_full(self, window: Window) -> bool:
+        return len(window.received) + self._acks.unsent >= window.size
+
+    @property
+    def holds_spare(self) -> bool:
+        """Whether one event exceeds the prefetch only because the window is never closed: see ``_least_size``. If it
+        were returned, the next one would take its place."""
+        return self.window.size == 1 and self._acks.in_hand - 1 == self._limit
 
     # Subscribing
 
     async def align(self, connection: AMQPConnection) -> None:
-        """Subscribes, cancels or changes the prefetch, as ``wanted`` says. Raises BrokerError."""
+        """Subscribes, cancels or changes the prefetch, as ``wanted`` says, and requeues what was given back. Raises
+        BrokerError."""
         async with self._align_lock:
             while connection.alive and not connection.closing:
                 limit = self.wanted if self.paused is False else None
@@ -143,17 +166,19 @@ class RabbitMQSubscription:
                     await self._open(connection)
                 elif self.has_urgent is None and limit is not None:
                     await self._find_urgent(connection)
-                elif self._limit == limit:
-                    await self._align_urgent()
+                elif self._limit != limit:
+                    await self._change(limit)
+                elif self._must_resize:
+                    await self._resize()
+                elif self._returning:  # Any earlier, RabbitMQ would deliver them here again.
+                    await self._requeue()
+                elif small_windows := self._find_small_windows():
+                    await self._grow(small_windows[0])
+                else:
                     self._holding_back = False
                     self._send_soon()
+                    self._watch_standstill()
                     return
-                elif limit is None:
-                    await self._cancel(self._consumer)
-                elif self._consumer is None:
-                    await self._consume(limit)
-                else:
-                    await self._change(limit)
 
     async def _open(self, connection: AMQPConnection) -> None:
         await self._declare(connection)
@@ -179,95 +204,24 @@ class RabbitMQSubscription:
             if is_outage:
                 self._session.taken_back(self, channel, why)
 
-    async def _consume(self, limit: int) -> None:
-        assert self._channel is not None
-        self._limit = limit
-        await self._channel.call("basic_qos", prefetch_count=limit)
-        await self._align_urgent()
-        self._consumer = self._next_tag()
-        await self._consume_from(self.queue, self._consumer)
-        self._since = asyncio.get_running_loop().time()
-
-    def _next_tag(self) -> str:
-        # Never reuse a consumer tag on a channel: RabbitMQ 3.10 would close the connection (541).
-        self._consumers += 1
-        return f"{self._session.name}-{self._consumers}"
-
-    async def _consume_from(self, queue: str, tag: str) -> None:
-        channel = self._channel
-        if channel is None:
-            raise BrokerError("its channel was closed while the worker subscribed")
-        # RabbitMQ 4.3 refuses this argument for a classic queue.
-        is_classic = self.form == adoption.CLASSIC and queue == self.queue
-        arguments = {} if is_classic else {"x-consumer-timeout": CONSUMER_TIMEOUT}
-        try:
-            await channel.call("basic_consume", queue=queue, consumer_tag=tag, arguments=arguments)
-        except BrokerError as error:
-            if may_lack_leader(error, channel.connection):
-                self.unresponsive = queue
-            raise
-
-    # Urgent events have their own queue. A second AMQP consumer on the same channel reads it, with the same prefetch,
-    # so they still arrive when the first consumer's prefetch is full.
-
     def look_for_urgent(self) -> None:
         """Makes the next ``align`` check whether the urgent queue has been created."""
         if not self._may_not_take_urgent:
             self.has_urgent = self.has_urgent or None
 
     async def _find_urgent(self, connection: AMQPConnection) -> None:
-        name = topology.urgent(self.queue)
+        name = self._urgent_window.queue
         self.has_urgent = await self._session.may_use(connection, name)
         if self.has_urgent:  # The first urgent publish creates that queue, at any time.
             await topology.wait_until_started(connection, name)
 
-    async def _align_urgent(self) -> None:
-        is_subscribed = self._urgent is not None
-        if not self.has_urgent or self._takes_urgent is is_subscribed:
-            return
-        if self._urgent is None:
-            self._urgent = self._next_tag()
-            try:
-                await self._consume_from(topology.urgent(self.queue), self._urgent)
-            except NotPermitted:  # this closes the channel, so it is tried only once
-                self._may_not_take_urgent = True
-                raise
-        elif self._busy is None:
-            await self._cancel_urgent()
-
-    async def _cancel_urgent(self) -> None:
-        consumer, self._urgent = self._urgent, None
-        if consumer is not None and self._channel is not None:
-            await self._channel.call("basic_cancel", consumer_tag=consumer)
-
-    @property
-    def _takes_urgent(self) -> bool:
-        """Whether an urgent event could start soon: the subscription is active, and is below its prefetch or may
-        exceed it. If not, another consumer may be able to start the event earlier."""
-        return self._limit is not None and (self.beyond > 0 or self._acks.in_hand < self._limit)
-
-    def _room_changed(self) -> None:
-        """Starts or stops consuming urgent events as needed, after an event was delivered or settled."""
-        if not self.has_urgent:
-            return
-        self._cancel_busy()
-        if self._takes_urgent and self._urgent is None:
-            # An acknowledgement triggers the next delivery. Hold it back until that can be an urgent event.
-            self._holding_back = True
-            self._session.realign(self)
-        elif not self._takes_urgent and self._urgent is not None:
-            # RabbitMQ counts a redelivery for events in flight to a cancelled consumer, and two redeliveries make a
-            # suspect. So the subscription stays while events keep finishing.
-            self._busy = asyncio.get_running_loop().call_later(BUSY_TIMEOUT, self._stayed_busy)
-
-    def _stayed_busy(self) -> None:
-        self._busy = None
-        self._session.realign(self)
-
-    def _cancel_busy(self) -> None:
-        if self._busy is not None:
-            self._busy.cancel()
-            self._busy = None
+    async def _change(self, limit: int | None) -> None:
+        """Puts a new prefetch into force, or cancels all AMQP consumers. Held deliveries stay valid."""
+        self._limit = limit
+        self._must_resize = limit is not None
+        if limit is None:
+            await self._cancel(self._urgent_window)
+            await self._cancel(self.window)
 
     def next_backoff(self) -> float:
         """Returns the seconds until the next attempt to subscribe. They grow with each failure in a row."""
@@ -276,60 +230,220 @@ class RabbitMQSubscription:
         self._since = 0.0
         return next(self._backoff)
 
-    async def _cancel(self, consumer: str | None) -> None:
-        """Cancels an AMQP consumer and, if it is the current one, also the consumer of urgent events. Held deliveries
-        stay valid. Those in flight arrive or count as redelivered."""
-        assert self._channel is not None
-        if consumer == self._consumer:
-            self._consumer, self._limit = None, None
-            await self._cancel_urgent()
-        await self._channel.call("basic_cancel", consumer_tag=consumer)
+    # The size of the windows
 
-    async def _change(self, limit: int) -> None:
-        """Changes the prefetch by replacing the AMQP consumer, because a consumer's prefetch is fixed.
+    @property
+    def _windows(self) -> list[Window]:
+        if self._limit is None:
+            return []
+        if self.has_urgent:
+            return [self._urgent_window, self.window]
+        return [self.window]
 
-        Acknowledgements are held back meanwhile, so the old consumer gets no new events, and none is in flight to it
-        once RabbitMQ confirms the new one. Otherwise RabbitMQ would count those events as redelivered.
+    @property
+    def _slots(self) -> int:
+        if self.slots is None:
+            return self._limit or 0
+        return self.slots
+
+    @property
+    def _is_tight(self) -> bool:
+        """Whether most events start as soon as they arrive. They are slow then, so a surplus would wait for long."""
+        return self._limit is not None and self._limit < 2 * self._slots
+
+    def _allowance(self, window: Window) -> int:
+        """Returns how many events of the window's queue may be in hand."""
+        limit = self._limit or 0
+        if not self._is_tight:
+            return limit
+        if window is self._urgent_window:
+            return max(self.beyond, limit - self.window.in_hand)
+        # RabbitMQ would not count this worker if it had neither a consumer nor a delivery here.
+        return max(1, limit - self._urgent_window.in_hand)
+
+    def _least_size(self, window: Window) -> int:
+        """A classic queue does not count a cancelled consumer, so its window is never closed."""
+        return int(window is self.window and self.form == adoption.CLASSIC)
+
+    def _is_too_large(self, window: Window) -> bool:
+        return window.size > self._least_size(window) and window.capacity > self._allowance(window)
+
+    def _find_small_windows(self) -> list[Window]:
+        return [window for window in self._windows if window.is_too_small(self._allowance(window), self._slots)]
+
+    def _is_fragmented(self, window: Window) -> bool:
+        """Returns whether nothing is in hand, and yet no single consumer has the whole prefetch."""
+        return not self._acks.in_hand and not window.is_whole(self._allowance(window))
+
+    async def _resize(self) -> None:
+        """Gives each open window the size that it should have, except that ``_grow`` enlarges a tight one."""
+        self._must_resize = False
+        for window in self._windows:
+            is_short = not self._is_tight and window.capacity < self._allowance(window)
+            if window.size and (self._is_too_large(window) or self._is_fragmented(window) or is_short):
+                await self._replace_consumers(window)
+
+    async def _grow(self, window: Window) -> None:
+        """Adds a consumer to the window if the order does not matter, which RabbitMQ keeps only within a consumer."""
+        if window.size and (not self._is_tight or len(window.prefetches) >= MAX_CONSUMERS):
+            await self._replace_consumers(window)
+        else:
+            await self._consume(window, self._allowance(window) - window.capacity)
+        self._holding_back = False
+        self.send()  # The window may go on growing for a while.
+
+    async def _replace_consumers(self, window: Window) -> None:
+        """Replaces the window's consumers by one that has the room which is left.
+
+        Acknowledgements are held back meanwhile, so that the old consumers get no new events. RabbitMQ would requeue
+        those that are in flight to a cancelled consumer.
         """
-        old = self._consumer
         self._holding_back = self._changes = True
         try:
-            await self._cancel_urgent()
-            await self._consume(limit)
-            await self._cancel(old)
+            await self._wait_until_quiet(window)
+            old_consumers = list(window.prefetches)
+            room = max(self._allowance(window) - window.in_hand, self._least_size(window))
+            if room:
+                await self._consume(window, room)
+            await self._cancel(window, old_consumers)
         finally:
-            self._holding_back = self._changes = False
-        self._send_soon()
+            self._changes = False
+        self._must_resize |= self._is_too_large(window)  # An old consumer may have received more after all.
+
+    async def _wait_until_quiet(self, window: Window) -> None:
+        """Waits briefly until no delivery can be in flight, and until quick events have left their room."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + QUIET_TIMEOUT
+        while loop.time() < deadline and (not self._is_full(window) or window.in_hand > self._slots):
+            await asyncio.sleep(QUIET_INTERVAL)
+
+    def _room_changed(self) -> None:
+        """Lets a window grow if an event has left room that no consumer has. Other changes wait for a standstill."""
+        self._cancel_standstill()
+        if not self.has_urgent and self.window.is_whole(self._limit or 0):
+            return
+        if not self._find_small_windows():
+            self._watch_standstill()
+        elif not self._holding_back:
+            # An acknowledgement triggers the next delivery. Hold it back until that can be an urgent event.
+            self._holding_back = True
+            self._session.realign(self)
+
+    def _watch_standstill(self) -> None:
+        """Sets a timer that resizes the windows, unless an event arrives or is settled first."""
+        self._cancel_standstill()
+        if self._is_too_large(self._urgent_window):  # Another consumer may be able to start urgent events earlier.
+            seconds = BUSY_TIMEOUT
+        elif any(map(self._is_fragmented, self._windows)):
+            seconds = IDLE_TIMEOUT
+        else:
+            return
+        self._standstill = asyncio.get_running_loop().call_later(seconds, self._resize_soon)
+
+    def _cancel_standstill(self) -> None:
+        if self._standstill is not None:
+            self._standstill.cancel()
+            self._standstill = None
+
+    def _resize_soon(self) -> None:
+        self._must_resize = True
+        self._session.realign(self)
+
+    # AMQP consumers
+
+    def _next_tag(self) -> str:
+        # Never reuse a consumer tag on a channel: RabbitMQ 3.10 would close the connection (541).
+        self._consumers += 1
+        return f"{self._session.name}-{self._consumers}"
+
+    async def _consume(self, window: Window, prefetch: int) -> None:
+        """Adds a consumer to the window."""
+        # RabbitMQ 4.3 refuses this argument for a classic queue.
+        is_classic = self.form == adoption.CLASSIC and window is self.window
+        arguments = {} if is_classic else {"x-consumer-timeout": CONSUMER_TIMEOUT}
+        channel = self._get_channel()
+        await channel.call("basic_qos", prefetch_count=prefetch)
+        consumer = self._next_tag()
+        window.add_consumer(consumer.encode(), prefetch)
+        try:
+            await channel.call("basic_consume", queue=window.queue, consumer_tag=consumer, arguments=arguments)
+        except BrokerError as error:
+            if isinstance(error, NotPermitted) and window.queue != self.queue:
+                self._may_not_take_urgent = True  # This has closed the channel, so it is tried only once.
+            if may_lack_leader(error, channel.connection):
+                self.unresponsive = window.queue
+            raise
+        self._since = self._since or channel.connection.loop.time()
+
+    async def _cancel(self, window: Window, consumers: list[bytes] | None = None) -> None:
+        """Cancels these consumers of the window, or all. Deliveries in flight arrive or count as redelivered."""
+        for consumer in list(window.prefetches) if consumers is None else consumers:
+            channel = self._get_channel()
+            await channel.call("basic_cancel", consumer_tag=consumer.decode())
+            window.remove_consumer(consumer, channel.connection.loop.time())
+
+    def _get_channel(self) -> Channel:
+        if self._channel is None:
+            raise BrokerError("its channel was closed while the worker changed its subscription")
+        return self._channel
+
+    # Receiving
 
     def _on_messages(self, channel: Channel, delivered: list[Delivered]) -> None:
         if channel is not self._channel:
             return
         self._acks.delivered([raw_message[0] for raw_message in delivered])
         deliveries = []
-        for tag, properties, body, key, redelivered in delivered:
-            message, returns, named = messages.decode(properties, body)
-            delivery = Delivery(self.events_of, message, returns, Tag(self, channel, tag), named=named)
+        has_doubts = False
+        for tag, properties, body, key, redelivered, consumer in delivered:
+            window = self._urgent_window if consumer in self._urgent_window.prefetches else self.window
+            window.received[tag] = consumer
+            message, count, named = messages.decode(properties, body)
+            delivery = Delivery(self.events_of, message, count, Tag(self, channel, tag, count), named=named)
             # A delayed event's routing key begins with a digit and a dot for each delay queue.
             if len(key) > 2 * delays.RUNGS and (due := due_times.if_early(key, properties, message)):
                 self._session.wait_again(delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties))
                 continue
-            if self.is_near_limit(delivery):
-                self._session.count_return(delivery)
-                continue
-            if redelivered and (self.form == adoption.CLASSIC or adoption.is_uncounted(properties)):
-                delivery.returns += 1
-                is_consuming = self.wanted is not None and self.paused is False
-                if not returns and not h.is_suspect(message.headers) and is_consuming:
-                    self._session.count_return(delivery)
+            if redelivered:
+                if self._is_replaced_for_its_count(delivery, properties):
                     continue
+                has_doubts = has_doubts or returns.is_doubtful(delivery)
             deliveries.append(delivery)
         self._room_changed()
-        if deliveries:
+        if self._unexamined:
+            self._unexamined += deliveries
+        elif has_doubts:
+            self._unexamined = deliveries
+            self._session.withhold(self._examine(deliveries))
+        elif deliveries:
             self._pass_on(deliveries)
+
+    def _is_replaced_for_its_count(self, delivery: Delivery, properties: bytes) -> bool:
+        """Counts a redelivery if the queue does not, and starts to replace the event by a copy if an adopted queue
+        needs that: see ``adoption``. Returns whether the event is replaced."""
+        needs_copy = self.is_near_limit(delivery)
+        if not needs_copy and (self.form == adoption.CLASSIC or adoption.is_uncounted(properties)):
+            delivery.returns += 1
+            is_consuming = self.wanted is not None and self.paused is False
+            needs_copy = delivery.returns == 1 and is_consuming and not h.is_suspect(delivery.message.headers)
+        if needs_copy:
+            self._session.count_return(delivery)
+        return needs_copy
+
+    async def _examine(self, unexamined: list[Delivery]) -> None:
+        """Passes the deliveries on in their order, each when its returns are explained. The list grows meanwhile."""
+        while unexamined and unexamined is self._unexamined:
+            deliveries = unexamined.copy()
+            doubtful_deliveries = list(filter(returns.is_doubtful, deliveries))
+            if doubtful_deliveries:
+                await self._session.return_notes.note_held(doubtful_deliveries)
+            del unexamined[: len(deliveries)]
+            if unexamined is self._unexamined:  # Otherwise the channel was lost.
+                self._pass_on(deliveries)
 
     def is_near_limit(self, delivery: Delivery) -> bool:
         """Returns whether an adopted queue has redelivered this event so often that it may soon delete it."""
-        return self.form is not None and delivery.returns >= adoption.MAX_RETURNS
+        return self.form is not None and delivery.tag.returns >= adoption.MAX_RETURNS
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
         if self.wanted is None or self.paused is not False:
@@ -351,7 +465,11 @@ class RabbitMQSubscription:
         channel = self._channel
         if channel is not None and channel.open:
             numbers = [tag.number for tag in tags if tag.channel is channel]
-            self._acks.finish(numbers, channel.connection.loop.time())
+            now = channel.connection.loop.time()
+            self._acks.finish(numbers, now)
+            self.window.settle(numbers, now)
+            if self._urgent_window.in_hand:
+                self._urgent_window.settle(numbers, now)
             self._room_changed()
             self._send_soon()
 
@@ -363,31 +481,47 @@ class RabbitMQSubscription:
         if channel is None or self._changes or not self.holds(tag):
             self.finish([tag])
         else:
-            self._acks.drop(tag.number)
-            channel.connection.write([frames.ack(channel.number, tag.number)])
-            self._room_changed()
+            channel.ack(tag.number)
+            self._drop([tag.number])
 
     def reject(self, tag: Tag) -> None:
         """Rejects a delivery, so that RabbitMQ dead-letters it unchanged."""
-        if self._channel is not None and self.holds(tag):
-            self._acks.drop(tag.number)
-            self._channel.reject(tag.number)
-            self._room_changed()
+        if self.holds(tag):
+            tag.channel.reject(tag.number)
+            self._drop([tag.number])
 
-    def give_back(self, tags: Sequence[Tag]) -> None:
-        """Requeues the deliveries."""
-        held = [tag.number for tag in tags if self.holds(tag)]
-        for number in held:
+    def give_back(self, deliveries: Sequence[Delivery]) -> None:
+        """Has ``align`` requeue the deliveries, after it has shrunk a window through which too many would return."""
+        self._returning += [delivery for delivery in deliveries if self.holds(delivery.tag)]
+        self._must_resize |= any(map(self._is_too_large, self._windows))
+        self._session.realign(self)
+
+    async def _requeue(self) -> None:
+        """Requeues the deliveries that were given back. One that may be near a policy's delivery limit is replaced by
+        a copy instead."""
+        deliveries, self._returning = self._returning, []
+        await self._session.return_notes.note_returned(deliveries)
+        numbers = []
+        for delivery in deliveries:
+            if not self.holds(delivery.tag):
+                continue
+            if self.form is None and delivery.tag.returns >= adoption.MAX_RETURNS:
+                self._session.count_return(delivery)
+            else:
+                numbers.append(delivery.tag.number)
+        if numbers:
+            channel = self._get_channel()
+            channel.connection.write([frames.requeue(channel.number, number) for number in numbers])
+            self._drop(numbers)
+
+    def _drop(self, numbers: list[int]) -> None:
+        """Forgets deliveries that were settled one by one."""
+        for number in numbers:
             self._acks.drop(number)
-        if held and self._channel is not None:
-            self._channel.connection.write([frames.requeue(self._channel.number, number) for number in held])
-            self._room_changed()
-
-    async def give_back_when_aligned(self, tags: Sequence[Tag]) -> None:
-        """Requeues the deliveries once a running ``align`` has finished. Any earlier, RabbitMQ would redeliver them
-        to this consumer, and count that too."""
-        async with self._align_lock:
-            self.give_back(tags)
+        now = asyncio.get_running_loop().time()
+        self.window.settle(numbers, now)
+        self._urgent_window.settle(numbers, now)
+        self._room_changed()
 
     def _send_soon(self) -> None:
         """Sends acknowledgements now if the batch is full or nothing else is in hand, and otherwise within 5 ms. Does
@@ -423,23 +557,23 @@ class RabbitMQSubscription:
     async def close(self) -> None:
         """Sends all acknowledgements and closes the channel, which requeues the other deliveries."""
         channel = self._channel
-        consumer = self._consumer
         if channel is None or not channel.open:
             return
         self._acknowledge(channel, float("inf"))
+        notes = self._session.return_notes
         try:
-            await self._leave(channel, consumer)
+            await self._leave(channel)
+            await notes.note_returned([delivery for delivery in notes.held if delivery.tag.channel is channel])
             self._clear()
             await channel.close()
         except BrokerError:
             return  # the channel is closed anyway
 
-    async def _leave(self, channel: Channel, consumer: str | None) -> None:
-        """Cancels the AMQP consumer. Then waits until each suspect that was delivered after unsubscribing has been
+    async def _leave(self, channel: Channel) -> None:
+        """Cancels the AMQP consumers. Then waits until each suspect that was delivered after unsubscribing has been
         republished as a copy and acknowledged, so that closing the channel does not redeliver it."""
         self.wanted = None
-        if consumer is not None:
-            await self._cancel(consumer)  # see Channel.close
+        await self._change(None)  # see Channel.close
         while channel.open and any(tag in self._acks for tag in self._late):
             await asyncio.sleep(0.005)
 

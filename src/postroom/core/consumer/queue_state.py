@@ -115,6 +115,10 @@ class QueueState:
         return self.declaration.kind.is_batch
 
     @property
+    def events_per_slot(self) -> int:
+        return self.declaration.batch_size if self.is_batch else 1
+
+    @property
     def skips_ticks(self) -> bool:
         """Whether the queue has a schedule whose times are skipped while it is blocked. A batch collects them all."""
         schedule = self.declaration.schedule
@@ -220,9 +224,7 @@ class QueueState:
     def extra_urgent_prefetch(self) -> int:
         """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally, and
         otherwise one if the pool has a reserve for it."""
-        slots = self.capacity.slots
-        if self.is_batch:
-            slots *= self.declaration.batch_size
+        slots = self.capacity.slots * self.events_per_slot
         if self.subscription.prefetch > slots:
             return slots
         return 1 if self.capacity.has_reserve else 0

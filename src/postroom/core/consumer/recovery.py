@@ -30,10 +30,6 @@ class Recovery(ABC):
 
     # Arrivals
 
-    def note_reload(self) -> None:
-        """Notes that a reload has taken effect. Other consumers then return their events too, which RabbitMQ counts
-        like the redeliveries after a crash."""
-
     def note_outage(self) -> None:
         """Notes that the broker was unavailable, which explains the redeliveries until the first new event."""
 

@@ -103,7 +103,8 @@ def read_by_pika(stream: bytes) -> dict[int, list[Any]]:
                 of_channel.append((method.method.NAME, method.method.encode(), header.properties))
             else:
                 key, again = method.method.routing_key.encode(), method.method.redelivered
-                of_channel.append(("message", method.method.delivery_tag, header.properties, body, key, again))
+                tag, consumer = method.method.delivery_tag, method.method.consumer_tag.encode()
+                of_channel.append(("message", tag, header.properties, body, key, again, consumer))
     return {channel: of_channel for channel, of_channel in arrived.items() if of_channel}
 
 
@@ -310,7 +311,7 @@ def test_a_channel_that_is_closed_begins_anew_under_its_number() -> None:
     wire = Wire()
     wire.feed(b"".join(a_message(1)[:2]), [])
     wire.feed(b"".join(a_message(1)), [])
-    assert wire.arrived[1] == [("message", 7, _properties(b"\0\0"), b"{}", b"queue", False)]
+    assert wire.arrived[1] == [("message", 7, _properties(b"\0\0"), b"{}", b"queue", False, b"me")]
 
 
 # On a broker

@@ -20,9 +20,9 @@ from postroom.base.system.threads import new_lock
 
 from .tables import short_text
 
-Delivered = tuple[int, bytes, bytes, bytes, int]
-"""A delivered message: its delivery tag, its encoded properties, its body, its routing key, and 1 if it is
-redelivered."""
+Delivered = tuple[int, bytes, bytes, bytes, int, bytes]
+"""A delivered message: its delivery tag, its encoded properties, its body, its routing key, 1 if it is redelivered,
+and the tag of its consumer."""
 
 METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
 END: Final = 0xCE
@@ -209,6 +209,7 @@ class PartialMessage(Struct, eq=False):
     tag: int
     key: bytes
     redelivered: int
+    consumer: bytes
     returned: Any = None
     pieces: list[bytes] = []
     properties: bytes | None = None  # until its header is here
@@ -302,7 +303,9 @@ class Decoder:
             exchange = arguments + 9
             key = data[exchange + data[exchange] + 2 : header - 1]
             properties = data[header + 19 : body - 1]
-            messages[channel].append((tag, properties, data[body + 7 : end - 1], key, data[exchange - 1] & 1))
+            content = data[body + 7 : end - 1]
+            consumer = data[arguments - name : arguments]
+            messages[channel].append((tag, properties, content, key, data[exchange - 1] & 1, consumer))
             start = end
         return start
 
@@ -338,7 +341,8 @@ class Decoder:
             (tag,) = _TAG.unpack_from(taken, _DELIVER.size + name)
             exchange = _DELIVER.size + name + 9
             key = taken[exchange + taken[exchange] + 2 : -1]
-            self._contents[channel] = PartialMessage(tag, key, taken[exchange - 1] & 1)
+            consumer = taken[_DELIVER.size : _DELIVER.size + name]
+            self._contents[channel] = PartialMessage(tag, key, taken[exchange - 1] & 1, consumer)
             return
         self._dispatch()  # first: the method may close the channel of these messages
         try:
@@ -347,7 +351,7 @@ class Decoder:
             raise MalformedFrame(f"a method cannot be read ({error!r})") from error
         decoded = value.method  # type: ignore[union-attr]
         if method == RETURN:
-            self._contents[channel] = PartialMessage(0, b"", 0, decoded)
+            self._contents[channel] = PartialMessage(0, b"", 0, b"", decoded)
         else:
             self._on_method(channel, decoded, b"")
 
@@ -376,7 +380,8 @@ class Decoder:
         del self._contents[channel]
         if content.returned is None:
             body = b"".join(content.pieces)
-            self._messages[channel].append((content.tag, content.properties, body, content.key, content.redelivered))
+            delivered = (content.tag, content.properties, body, content.key, content.redelivered, content.consumer)
+            self._messages[channel].append(delivered)
         else:
             self._on_method(channel, content.returned, content.properties)
 

@@ -1,7 +1,5 @@
 """The usual recovery: an interrupted event runs again. If it may be the cause, it runs alone: see ``quarantine``."""
 
-import math
-import time
 from typing import Final
 
 from postroom.base.policy import prefetch
@@ -13,7 +11,6 @@ from postroom.core.consumer.recovery import Recovery
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents
 
 SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
-HAND_OVER_SECONDS: Final = 60.0  # after a reload, in which redeliveries make no new suspect
 
 
 class Isolation(Recovery):
@@ -28,10 +25,6 @@ class Isolation(Recovery):
         self._in_flight = in_flight
         self._is_after_outage = False
         self._exceeds_broker_timeout = False
-        self._hand_over_ends_at = -math.inf
-
-    def note_reload(self) -> None:
-        self._hand_over_ends_at = time.monotonic() + HAND_OVER_SECONDS
 
     def note_outage(self) -> None:
         self._is_after_outage = True
@@ -56,7 +49,7 @@ class Isolation(Recovery):
             self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
         elif is_suspect:
             queue.run_alone(event)
-        elif returns < SUSPECT_RETURNS or time.monotonic() < self._hand_over_ends_at:
+        elif returns < SUSPECT_RETURNS:
             return False
         elif not queue.gate.keeps_place(event):  # A marked copy would lose the position of an ordered event.
             self._settlement.mark_suspect(event)

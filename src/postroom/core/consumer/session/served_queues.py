@@ -85,7 +85,6 @@ class ServedQueues:
         queue.declaration = declaration
         if queue.gate.can_change(declaration) and self._recoveries.fits(queue.recovery, declaration):
             queue.gate.change(declaration)
-            queue.recovery.note_reload()
             self._subscriptions.end_draining(queue)
             return
         log.info("%s has new options, and starts no job in this worker until its running jobs have ended", queue.name)
@@ -103,7 +102,6 @@ class ServedQueues:
         queue.gate = self._create_gate(queue)
         if not self._recoveries.fits(queue.recovery, queue.declaration):
             queue.recovery = self._recoveries.for_queue(queue)
-        queue.recovery.note_reload()
         self._subscriptions.end_draining(queue)
         self._subscriptions.update_prefetch(queue)
         log.info("the new options of %s are in force", queue.name)
