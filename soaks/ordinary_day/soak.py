@@ -121,7 +121,8 @@ def play(plan: Plan, broker: str, machine: Machine) -> Day:
         day.events[enqueue(call)] = Event(call.queue, time.monotonic())
 
     def is_drained() -> bool:
-        day.dead = {name: queue for queue in queues for name in _dead_letters(machine, rabbitmq, queue)}
+        for queue in (*queues, "tick", "sweep"):
+            day.dead |= dict.fromkeys(_dead_letters(machine, rabbitmq, queue), queue)
         return deploying.has_ended and not any(checker.finished(day))
 
     until(is_drained, DRAIN_SECONDS, pause=10.0)

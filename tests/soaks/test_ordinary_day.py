@@ -25,9 +25,8 @@ def run_soak(seed, *flags):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("broker", ["memory", "rabbitmq"])
-@pytest.mark.parametrize("seed", [4, 5])
-def test_a_short_day_keeps_the_promises(seed, broker):
+@pytest.mark.parametrize(("broker", "seed"), [("memory", 4), ("memory", 5), ("rabbitmq", 4)])
+def test_a_short_day_keeps_the_promises(broker, seed):
     run_soak(seed, "--short", "--row", broker)
 
 

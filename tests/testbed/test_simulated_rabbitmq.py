@@ -46,6 +46,7 @@ def test_the_real_server_plays_the_script(rabbit_node):
     assert asyncio.run(play(rabbit_node.url)) == EXPECTED
 
 
+@pytest.mark.medium
 @on_simulated_rabbitmq
 def test_workers_share_a_queue_of_the_simulated_server(simulated):
     simulated.consumer("--queue", "plain")
