@@ -177,7 +177,8 @@ class RabbitMQBroker(Broker):
         if unsampled := [queue for queue in queues if queue not in answers]:
             answers |= self._inspect(unsampled, control.all_figures, unsampled, self._declared)
         counted = {queue: figures for queue, figures in answers.items() if isinstance(figures, Figures)}
-        workers = self._count_workers({queue: figures.consumers for queue, figures in counted.items()})
+        consumers = {queue: figures.consumers for queue, figures in counted.items()}
+        workers = self._count_workers(consumers, age=2 * SAMPLE_INTERVAL if len(unsampled) < len(queues) else 0.0)
         for queue, figures in counted.items():
             answers[queue] = structs.replace(control.with_activity(figures, samples, queue), consumers=workers[queue])
         return {queue: answers[queue] for queue in queues}
@@ -185,12 +186,12 @@ class RabbitMQBroker(Broker):
     def consumer_counts(self, queues: Sequence[str]) -> dict[str, int]:
         return self._count_workers(self._request(control.consumers, queues))
 
-    def _count_workers(self, consumers: dict[str, int]) -> dict[str, int]:
+    def _count_workers(self, consumers: dict[str, int], age: float = 0.0) -> dict[str, int]:
         """Returns the number of workers of each queue, or that of its AMQP ``consumers`` if they cannot be asked."""
         doubtful_counts = {queue: count for queue, count in consumers.items() if count > 1}
         if not doubtful_counts:
             return consumers
-        return consumers | (self._ask_workers(census.count_workers, doubtful_counts) or {})
+        return consumers | (self._ask_workers(census.count_workers, doubtful_counts, age) or {})
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Broadcasts a question to the consumers, and passes their answers to ``take`` for up to ``seconds``. Needs

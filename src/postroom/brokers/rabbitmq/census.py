@@ -6,7 +6,6 @@ worker. It may belong to another program, or to release 0.9 or an earlier one.
 """
 
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import aclosing
 from typing import Final
@@ -17,16 +16,19 @@ from msgspec import Struct
 from . import absences
 from .amqp.connection import AMQPConnection
 
-TIMEOUT: Final = 0.5  # seconds to wait while some consumers are unclaimed
-MIN_WAIT: Final = 0.1  # seconds to wait if a worker claims several, because it may have fewer by now
+TIMEOUT: Final = 1.0  # seconds to wait while some consumers are unclaimed
+STRAGGLER_TIMEOUT: Final = 0.5  # seconds to wait if more are claimed than were counted, which may hide a worker
 
 
 class Question(Struct, tag="Census"):
+    """Asks for the consumers that each worker has had on these queues in the last ``seconds``."""
+
     queues: list[str]
+    seconds: float
 
 
 class Share(Struct):
-    """How many consumers a worker has had on a queue in the last seconds, and whether it still has any."""
+    """How many consumers a worker has had on a queue, and whether it still has any."""
 
     consumers: int
     is_present: bool
@@ -35,30 +37,30 @@ class Share(Struct):
 Answer = dict[str, Share]
 
 
-def answer(body: bytes, count: Callable[[list[str]], Answer]) -> bytes | None:
+def answer(body: bytes, count: Callable[[Question], Answer]) -> bytes | None:
     """Returns a worker's answer if ``body`` is a ``Question``, and otherwise None."""
     try:
         question = msgspec.json.decode(body, type=Question)
     except msgspec.MsgspecError:
         return None
-    return msgspec.json.encode(count(question.queues))
+    return msgspec.json.encode(count(question))
 
 
-async def count_workers(connection: AMQPConnection, consumers: Mapping[str, int]) -> dict[str, int]:
-    """Returns the number of workers of each queue, given its number of ``consumers``. Raises BrokerError."""
-    unclaimed = Counter(consumers)
-    workers: Counter[str] = Counter()
+async def count_workers(connection: AMQPConnection, consumers: Mapping[str, int], age: float) -> dict[str, int]:
+    """Returns the number of workers of each queue, given its number of ``consumers`` up to ``age`` seconds ago.
+    Raises BrokerError."""
+    unclaimed = dict(consumers)
+    workers = dict.fromkeys(consumers, 0)
     asked_at = time.monotonic()
-    min_wait = 0.0
-    question = msgspec.json.encode(Question(list(consumers)))
+    question = msgspec.json.encode(Question(list(consumers), age))
     async with aclosing(absences.broadcast(connection, question, TIMEOUT)) as pages:
         async for page in pages:
             for body in page:
                 for queue, share in msgspec.json.decode(body, type=Answer).items():
                     workers[queue] += share.is_present
-                    unclaimed[queue] = max(0, unclaimed[queue] - share.consumers)
-                    if share.consumers > 1:
-                        min_wait = MIN_WAIT
-            if not unclaimed.total() and time.monotonic() >= asked_at + min_wait:
+                    unclaimed[queue] -= share.consumers
+            if not any(unclaimed.values()):
                 break
-    return {queue: workers[queue] + unclaimed[queue] for queue in consumers}
+            if max(unclaimed.values()) <= 0 and time.monotonic() > asked_at + STRAGGLER_TIMEOUT:
+                break
+    return {queue: workers[queue] + max(0, unclaimed[queue]) for queue in consumers}

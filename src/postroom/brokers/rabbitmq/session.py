@@ -38,7 +38,6 @@ from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, ShardShare
 from .starts import StartNotes
 from .subscription import MAX_BACKOFF, RabbitMQSubscription
 from .suspects import SuspectNotes
-from .window import MEMORY_SECONDS
 
 POLL_INTERVAL: Final = 60.0  # a notice can be lost, so all is polled that is not known to be missing
 LEFTOVER_PREFETCH: Final = 8  # for each shard of a queue that has keys only in another release
@@ -719,13 +718,13 @@ class RabbitMQSession(Session):
             return False
         return consumers > window.count_consumers(asked_at - ACK_LAG)
 
-    def _count_consumers(self, queues: list[str]) -> census.Answer:
+    def _count_consumers(self, question: census.Question) -> census.Answer:
         """Returns this session's part of the consumers of those of the queues on which it has had any recently."""
         now = self._loop.time()
         answer = {}
-        for queue in self._subscriptions.keys() & queues:
+        for queue in self._subscriptions.keys() & question.queues:
             window = self._subscriptions[queue].window
-            recent_count = window.count_consumers(now - MEMORY_SECONDS)
+            recent_count = window.count_consumers(now - question.seconds - ACK_LAG)
             if recent_count:
                 answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)
         return answer

@@ -29,6 +29,7 @@ from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
 from .subscription import RabbitMQSubscription, SubscriptionOwner, Tag, may_lack_leader
+from .window import Window
 
 SHARD_PREFETCH: Final = 256
 """The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
@@ -64,7 +65,6 @@ class Shard(RabbitMQSubscription):
         self.events_of = events_of
         self.received = False  # an event has arrived since the last rebalancing
         self._active = False  # a delivery from the shard itself has proved that this is the active consumer
-        self.slots = 0  # The limits decide which events start, so both windows have the whole prefetch.
 
     @property
     def idle(self) -> bool:
@@ -100,6 +100,10 @@ class Shard(RabbitMQSubscription):
             await channel.call("basic_consume", queue=self.queue, consumer_tag=standby)
             await channel.call("basic_cancel", consumer_tag=standby)
         await self._cancel(self._urgent_window)
+
+    def _allowance(self, window: Window) -> int:
+        """The limits decide which events start, so both windows always have the whole prefetch."""
+        return self._limit or 0
 
     def _clear(self) -> None:
         super()._clear()

@@ -24,7 +24,8 @@ ACK_BATCH_SIZE: Final = 100  # this many acknowledgements are sent without waiti
 ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collected
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
 BUSY_TIMEOUT: Final = 0.25  # seconds at full prefetch without progress; then other consumers get urgent events
-IDLE_TIMEOUT: Final = 1.0  # seconds without an event in hand; then one AMQP consumer gets the whole prefetch again
+IDLE_TIMEOUT: Final = 1.0  # seconds without an event in hand; then the windows start afresh
+GROWTH: Final = 2  # further events that may wait for a slot, for each that was finished since then
 QUIET_TIMEOUT: Final = 0.05  # seconds in which the deliveries in flight arrive
 QUIET_INTERVAL: Final = 0.002  # seconds between checks whether they have
 HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
@@ -97,6 +98,7 @@ class RabbitMQSubscription:
         self._urgent_window = Window(topology.urgent(self.queue))
         # Whether the urgent queue exists, or None if that is unknown.
         self.has_urgent: bool | None = False if self._may_not_take_urgent else None
+        self._finished_count = 0  # since the subscription was last idle
         self._must_resize = False
         self._holding_back = self._changes = False
         self._acks = Acks()
@@ -255,7 +257,8 @@ class RabbitMQSubscription:
         """Returns how many events of the window's queue may be in hand."""
         limit = self._limit or 0
         if not self._is_tight:
-            return limit
+            # The jobs of a new burst may be slower than the last ones, and would then have to be returned.
+            return min(limit, self._slots + 1 + GROWTH * self._finished_count)
         if window is self._urgent_window:
             return max(self.beyond, limit - self.window.in_hand)
         # RabbitMQ would not count this worker if it had neither a consumer nor a delivery here.
@@ -272,7 +275,7 @@ class RabbitMQSubscription:
         return [window for window in self._windows if window.is_too_small(self._allowance(window), self._slots)]
 
     def _is_fragmented(self, window: Window) -> bool:
-        """Returns whether nothing is in hand, and yet no single consumer has the whole prefetch."""
+        """Returns whether nothing is in hand, and yet no single consumer has the whole allowance."""
         return not self._acks.in_hand and not window.is_whole(self._allowance(window))
 
     async def _resize(self) -> None:
@@ -320,8 +323,6 @@ class RabbitMQSubscription:
     def _room_changed(self) -> None:
         """Lets a window grow if an event has left room that no consumer has. Other changes wait for a standstill."""
         self._cancel_standstill()
-        if not self.has_urgent and self.window.is_whole(self._limit or 0):
-            return
         if not self._find_small_windows():
             self._watch_standstill()
         elif not self._holding_back:
@@ -332,18 +333,21 @@ class RabbitMQSubscription:
     def _watch_standstill(self) -> None:
         """Sets a timer that resizes the windows, unless an event arrives or is settled first."""
         self._cancel_standstill()
+        loop = asyncio.get_running_loop()
         if self._is_too_large(self._urgent_window):  # Another consumer may be able to start urgent events earlier.
-            seconds = BUSY_TIMEOUT
-        elif any(map(self._is_fragmented, self._windows)):
-            seconds = IDLE_TIMEOUT
-        else:
-            return
-        self._standstill = asyncio.get_running_loop().call_later(seconds, self._resize_soon)
+            self._standstill = loop.call_later(BUSY_TIMEOUT, self._resize_soon)
+        elif not self._acks.in_hand and self._finished_count:
+            self._standstill = loop.call_later(IDLE_TIMEOUT, self._start_afresh)
 
     def _cancel_standstill(self) -> None:
         if self._standstill is not None:
             self._standstill.cancel()
             self._standstill = None
+
+    def _start_afresh(self) -> None:
+        self._finished_count = 0
+        if any(map(self._is_fragmented, self._windows)):
+            self._resize_soon()
 
     def _resize_soon(self) -> None:
         self._must_resize = True
@@ -467,6 +471,7 @@ class RabbitMQSubscription:
             numbers = [tag.number for tag in tags if tag.channel is channel]
             now = channel.connection.loop.time()
             self._acks.finish(numbers, now)
+            self._finished_count += len(numbers)
             self.window.settle(numbers, now)
             if self._urgent_window.in_hand:
                 self._urgent_window.settle(numbers, now)
@@ -482,6 +487,7 @@ class RabbitMQSubscription:
             self.finish([tag])
         else:
             channel.ack(tag.number)
+            self._finished_count += 1
             self._drop([tag.number])
 
     def reject(self, tag: Tag) -> None:

@@ -1,0 +1,108 @@
+"""A session holds no more than its prefetch, however often that changes, and is counted as one worker."""
+
+import random
+import time
+from contextlib import closing
+
+import pytest
+
+from postroom.base.wire.headers import URGENT
+from postroom.brokers.connect import connect
+from postroom.brokers.rabbitmq import topology
+from testbed.scene import until
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, message, messages, new_queue
+from tests.core.consumer.simulated import on_simulated_rabbitmq, under_both_commands, under_worker
+
+
+@pytest.fixture
+def broker(rabbit_node):
+    with closing(connect(rabbit_node.url)) as broker:
+        yield broker
+
+
+def count_consumers(broker, queue):
+    return broker._request(topology.counts, queue)[1]
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.medium
+def test_a_changed_prefetch_includes_what_is_held_already(broker):
+    queue, events = new_queue(), messages(20)
+    broker.publish(queue, events, 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        held = consumer.take(queue, 4)
+        held += consumer.take(queue, 4, prefetch=8)
+        consumer.subscribe(queue, 2)
+        consumer.give_back(held[2:])
+        eventually(lambda: broker.figures(queue).ready == 18)
+        assert consumer.rest() == []
+        consumer.ack(held[:1])
+        assert ids(consumer.next(queue, 1)) == [events[2].id]
+        assert broker.figures(queue).ready == 17
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.medium
+def test_a_worker_with_several_consumers_is_counted_once(broker):
+    queue = new_queue()
+    broker.publish(queue, messages(20), 0, 30)
+    with closing(Consumer(broker)) as first, closing(Consumer(broker)) as second:
+        first.take(queue, 1)
+        first.take(queue, 1, prefetch=2)
+        first.take(queue, 1, prefetch=3)
+        assert count_consumers(broker, queue) == 3
+        assert broker.figures(queue).consumers == 1
+        assert broker.consumer_counts([queue]) == {queue: 1}
+        assert not first.shared(queue)
+        second.take(queue, 1)
+        assert broker.figures(queue).consumers == 2
+        assert first.shared(queue)
+
+
+# Whole workers, on the simulated server
+
+
+def warm_up(simulated):
+    """Has the workers run quick jobs, so that they raise their prefetch."""
+    simulated.publish("plain", *[{"n": "quick"}] * 40)
+    simulated.until(lambda: len(simulated.ns()) == 40)
+    time.sleep(3)
+
+
+@on_simulated_rabbitmq
+@under_both_commands
+def test_one_worker_keeps_the_order_behind_a_slow_job(simulated):
+    simulated.consumer(*(["plain"] if simulated.command == "worker" else ["--queue_name", "plain"]))
+    warm_up(simulated)
+    slow = [{"do": "wait", "seconds": 15, "n": n} for n in range(10)]
+    event_ids = simulated.publish("plain", *slow, *({"n": n} for n in range(10, 30)))
+    while len(simulated.ns()) < 70:
+        assert simulated.broker.figures("plain").consumers == 1
+        time.sleep(2)
+    deliveries = simulated.rabbitmq.deliveries("plain")
+    assert [deliveries[event_id] for event_id in event_ids] == [1] * 30
+    if simulated.command == "process_queue":
+        assert simulated.ns("begin")[40:] == list(range(30))
+
+
+@on_simulated_rabbitmq
+@under_worker
+@pytest.mark.parametrize("urgent_share", [0, 0.5, 1])
+def test_slow_jobs_after_quick_ones_do_not_circulate(simulated, urgent_share):
+    chance = random.Random(0)
+    simulated.broker.declare("plain")
+    for _ in range(2):
+        simulated.consumer("plain", "--processes", "1", "--threads", "4")
+    warm_up(simulated)
+    began = time.monotonic()
+    events = [message(0, **{URGENT: True}) if chance.random() < urgent_share else message(0) for _ in range(80)]
+    for event in events:
+        event.body = b'{"do": "wait", "seconds": %f}' % chance.uniform(6, 10)
+    simulated.broker.publish("plain", events, 0, 30)
+    assert until(lambda: len(simulated.ns()) == 120, 300, pause=2)
+    assert time.monotonic() - began < 1.2 * 80
+    deliveries = simulated.rabbitmq.deliveries("plain") + simulated.rabbitmq.deliveries(topology.urgent("plain"))
+    assert sum(deliveries[event.id] for event in events) <= 1.5 * len(events)
+    assert "warning" not in simulated.log().lower()
