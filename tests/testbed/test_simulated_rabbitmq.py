@@ -7,8 +7,8 @@ import pytest
 from pika import spec
 
 from postroom.brokers.rabbitmq import address, connecting
+from postroom.brokers.rabbitmq.ack_timeout import parse_version
 from postroom.brokers.rabbitmq.amqp.connection import ChannelClosed
-from postroom.brokers.rabbitmq.subscription import parse_version
 from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import on_simulated_rabbitmq
 

@@ -412,20 +412,20 @@ def test_prefetch_can_be_changed(broker: RabbitMQBroker, queue: str) -> None:
     async def body(hold: RabbitMQSession, recorder: Recorder) -> None:
         hold.subscribe(queue, 5)
         await recorder.until(lambda: len(recorder.deliveries) == 5)
-        hold.subscribe(queue, 20)  # 5 in hand, at most 20 more
-        await recorder.until(lambda: len(recorder.deliveries) == 25)
+        hold.subscribe(queue, 20)
+        await recorder.until(lambda: len(recorder.deliveries) == 20)
         hold.subscribe(queue, 2)
-        await recorder.until(lambda: len(recorder.deliveries) == 27)
-        hold.ack(recorder.deliveries[:25])
+        hold.ack(recorder.deliveries[:20])
+        await recorder.until(lambda: len(recorder.deliveries) >= 22)
         await asyncio.sleep(0.2)
-        assert len(recorder.deliveries) == 27
+        assert len(recorder.deliveries) == 22
         hold.unsubscribe(queue)
-        hold.give_back(recorder.deliveries[25:])
-        await eventually(lambda: broker.figures(queue).ready == 75)
+        hold.give_back(recorder.deliveries[20:])
+        await eventually(lambda: broker.figures(queue).ready == 80)
         hold.subscribe(queue, 100)
         await recorder.until(lambda: len(recorder.deliveries) == 102)
-        again = recorder.deliveries[27:29]
-        assert [each.message.id for each in again] == [each.message.id for each in recorder.deliveries[25:27]]
+        again = recorder.deliveries[22:24]
+        assert [each.message.id for each in again] == [each.message.id for each in recorder.deliveries[20:22]]
         assert "lost" not in recorder.kinds()
 
     consuming(broker, body)
