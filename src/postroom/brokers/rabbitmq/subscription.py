@@ -25,7 +25,7 @@ ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collect
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
 BUSY_TIMEOUT: Final = 0.25  # seconds at full prefetch without progress; then other consumers get urgent events
 IDLE_TIMEOUT: Final = 1.0  # seconds without an event in hand; then the windows start afresh
-GROWTH: Final = 2  # further events that may wait for a slot, for each that was finished since then
+SAMPLE_SIZE: Final = 16  # events that must be finished after that, before more than one may wait for a slot
 QUIET_TIMEOUT: Final = 0.05  # seconds in which the deliveries in flight arrive
 QUIET_INTERVAL: Final = 0.002  # seconds between checks whether they have
 HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
@@ -257,8 +257,9 @@ class RabbitMQSubscription:
         """Returns how many events of the window's queue may be in hand."""
         limit = self._limit or 0
         if not self._is_tight:
-            # The jobs of a new burst may be slower than the last ones, and would then have to be returned.
-            return min(limit, self._slots + 1 + GROWTH * self._finished_count)
+            if self._finished_count < SAMPLE_SIZE:  # A new burst may have slow jobs, which would have to be returned.
+                return min(limit, self._slots + 1)
+            return limit
         if window is self._urgent_window:
             return max(self.beyond, limit - self.window.in_hand)
         # RabbitMQ would not count this worker if it had neither a consumer nor a delivery here.
