@@ -4,6 +4,8 @@
 - ``diagnose`` serves the doctor. ``policies``, ``probes`` and ``dropped_letters`` find what a policy harms.
 - Publishing: ``publisher`` passes messages from any thread to ``sender``. ``requests`` also waits for replies.
 - Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
+  A ``window`` keeps a subscription within its prefetch, and ``census`` counts the workers behind the consumers.
+- ``returns``, ``suspects`` and ``starts`` keep the notes from which a consumer learns what happened before a crash.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
 - ``absences`` remembers which optional queues do not exist, so that RabbitMQ's log stays quiet.
 - ``adoption`` has what is different on a queue that another program has declared.
