@@ -347,7 +347,7 @@ class RabbitMQSession(Session):
                 sharded = share.gets_delayed
         target = topology.target(delivery.queue, headers) if sharded else delivery.queue
         source = delivery.tag.subscription
-        urgent = h.urgent(headers) and source.has_urgent and source.queue == target
+        urgent = h.urgent(headers) and source.windows.has_urgent and source.queue == target
         return topology.urgent(target) if urgent else target
 
     async def _replace(self, delivery: Delivery, headers: Headers, target: str, delay: float) -> bool:
@@ -389,9 +389,9 @@ class RabbitMQSession(Session):
         if rules != self._rules.get(queue):
             self._apply_rules(subscription, rules, prefetch)
         limit = SHARD_PREFETCH if _needs_shards(rules) else min(max(1, prefetch), MAX_PREFETCH)
-        if subscription.wanted != limit or subscription.beyond != beyond:
+        if subscription.wanted != limit or subscription.windows.beyond != beyond:
             fresh = subscription.wanted is None
-            subscription.beyond = beyond
+            subscription.windows.beyond = beyond
             if fresh:
                 subscription.paused = None
             subscription.wanted = limit
@@ -399,8 +399,8 @@ class RabbitMQSession(Session):
 
     def set_slots(self, queue: str, slots: int) -> None:
         subscription = self._subscriptions[queue]
-        if subscription.slots != slots:
-            subscription.slots = slots
+        if subscription.windows.slots != slots:
+            subscription.windows.slots = slots
             self.realign(subscription)
 
     def _add(self, subscription: RabbitMQSubscription) -> None:
@@ -709,12 +709,12 @@ class RabbitMQSession(Session):
             _, consumers = await self.count(connection, queue)
             return consumers > 0
         # RabbitMQ counts a replaced consumer a little longer than we hold its deliveries.
-        window = subscription.window
+        window = subscription.windows.main
         if not subscription.aligned or window.count_consumers(self._loop.time() - ACK_LAG) > 1:
             await asyncio.sleep(2 * ACK_LAG)
         asked_at = self._loop.time()
         ready, consumers = await self.count(connection, queue)
-        if ready and subscription.holds_spare:
+        if ready and subscription.windows.holds_spare:
             return False
         return consumers > window.count_consumers(asked_at - ACK_LAG)
 
@@ -723,7 +723,7 @@ class RabbitMQSession(Session):
         now = self._loop.time()
         answer = {}
         for queue in self._subscriptions.keys() & question.queues:
-            window = self._subscriptions[queue].window
+            window = self._subscriptions[queue].windows.main
             recent_count = window.count_consumers(now - question.seconds - ACK_LAG)
             if recent_count:
                 answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)

@@ -29,7 +29,7 @@ from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
 from .subscription import RabbitMQSubscription, SubscriptionOwner, Tag, may_lack_leader
-from .window import Window
+from .window import FixedWindows
 
 SHARD_PREFETCH: Final = 256
 """The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
@@ -51,6 +51,8 @@ class Shard(RabbitMQSubscription):
     closes the channel, which requeues all deliveries in order. Cancelling the consumer, lowering the prefetch or
     requeueing a single event could let another consumer get the later events of a key before the earlier ones."""
 
+    windows_class = FixedWindows
+
     def __init__(self, queue: str, events_of: str, session: SubscriptionOwner) -> None:
         self._kept = 0  # events that the listener gave back, or never got
         self._leaving = False
@@ -69,7 +71,7 @@ class Shard(RabbitMQSubscription):
     @property
     def idle(self) -> bool:
         """Whether this session does not consume the shard. A channel may be left from an abandoned attempt."""
-        return self.wanted is None and self._limit is None and not self.unresponsive
+        return self.wanted is None and self.windows.limit is None and not self.unresponsive
 
     @property
     def in_hand(self) -> int:
@@ -95,15 +97,11 @@ class Shard(RabbitMQSubscription):
         """Waits until the shard has all acknowledgements (see ``Channel.close``), and cancels the consumer of urgent
         events. Cancelling the shard's own consumer would requeue its deliveries in flight ahead of the rest, so this
         adds a standby consumer and cancels that."""
-        if self.window.size:
+        if self.windows.main.size:
             standby = self._next_tag()
             await channel.call("basic_consume", queue=self.queue, consumer_tag=standby)
             await channel.call("basic_cancel", consumer_tag=standby)
-        await self._cancel(self._urgent_window)
-
-    def _allowance(self, window: Window) -> int:
-        """The limits decide which events start, so both windows always have the whole prefetch."""
-        return self._limit or 0
+        await self._cancel(self.windows.urgent)
 
     def _clear(self) -> None:
         super()._clear()
@@ -187,7 +185,7 @@ class Shard(RabbitMQSubscription):
 
     async def _change(self, limit: int | None) -> None:
         """Takes the shard with this prefetch, or gives it up if it has been taken."""
-        if self._limit is None:
+        if self.windows.limit is None:
             await super()._change(limit)
             return
         channel = self._channel

@@ -18,14 +18,13 @@ from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeo
 from .amqp.frames import Delivered
 from .connecting import backoffs
 from .returns import ReturnNotes
-from .window import MAX_CONSUMERS, Window
+from .window import Window, Windows
 
 ACK_BATCH_SIZE: Final = 100  # this many acknowledgements are sent without waiting for more
 ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collected
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
 BUSY_TIMEOUT: Final = 0.25  # seconds at full prefetch without progress; then other consumers get urgent events
 IDLE_TIMEOUT: Final = 1.0  # seconds without an event in hand; then the windows start afresh
-SAMPLE_SIZE: Final = 16  # events that must be finished after that, before more than one may wait for a slot
 QUIET_TIMEOUT: Final = 0.05  # seconds in which the deliveries in flight arrive
 QUIET_INTERVAL: Final = 0.002  # seconds between checks whether they have
 HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
@@ -64,13 +63,14 @@ class SubscriptionOwner(Protocol):
 class RabbitMQSubscription:
     """Consumes one queue. The session sets ``wanted`` to a prefetch, or to None to stop, and ``align`` applies it."""
 
+    windows_class = Windows
+
     def __init__(self, queue: str, session: SubscriptionOwner) -> None:
         self.queue = queue
         self.position = 0  # among the session's subscriptions, which decides its connection
         self.events_of = queue  # the queue's name for the listener
         self.wanted: int | None = None
-        self.beyond = 0  # see ``Session.subscribe``
-        self.slots: int | None = None  # see ``Session.set_slots``
+        self.windows = self.windows_class(queue)
         self.paused: bool | None = None  # not known yet
         self.reported_paused = False
         self.form: str | None = None  # set if the queue is known to be adopted
@@ -92,13 +92,9 @@ class RabbitMQSubscription:
 
     def _clear(self) -> None:
         self._channel = None
-        self._limit: int | None = None  # the prefetch that is in force
-        self.window = Window(self.queue)
-        # Urgent events have their own queue, so they still arrive when the other window is full.
-        self._urgent_window = Window(topology.urgent(self.queue))
-        # Whether the urgent queue exists, or None if that is unknown.
-        self.has_urgent: bool | None = False if self._may_not_take_urgent else None
-        self._finished_count = 0  # since the subscription was last idle
+        self.windows.clear()
+        if self._may_not_take_urgent:
+            self.windows.has_urgent = False
         self._must_resize = False
         self._holding_back = self._changes = False
         self._acks = Acks()
@@ -138,21 +134,15 @@ class RabbitMQSubscription:
     def aligned(self) -> bool:
         """Whether the prefetch in RabbitMQ matches ``wanted`` and ``paused``."""
         limit = self.wanted if self.paused is False else None
-        return not self._align_lock.locked() and self._limit == limit
+        return not self._align_lock.locked() and self.windows.limit == limit
 
     @property
     def free(self) -> bool:
         """Whether the subscription is active and below its prefetch, so that RabbitMQ may deliver more."""
-        return self._limit is not None and self.aligned and not self._is_full(self.window)
+        return self.windows.limit is not None and self.aligned and not self._is_full(self.windows.main)
 
     def _is_full(self, window: Window) -> bool:
         return len(window.received) + self._acks.unsent >= window.size
-
-    @property
-    def holds_spare(self) -> bool:
-        """Whether one event exceeds the prefetch only because the window is never closed: see ``_least_size``. If it
-        were returned, the next one would take its place."""
-        return self.window.size == 1 and self._acks.in_hand - 1 == self._limit
 
     # Subscribing
 
@@ -166,16 +156,16 @@ class RabbitMQSubscription:
                     if limit is None:
                         return
                     await self._open(connection)
-                elif self.has_urgent is None and limit is not None:
+                elif self.windows.has_urgent is None and limit is not None:
                     await self._find_urgent(connection)
-                elif self._limit != limit:
+                elif self.windows.limit != limit:
                     await self._change(limit)
                 elif self._must_resize:
                     await self._resize()
                 elif self._returning:  # Any earlier, RabbitMQ would deliver them here again.
                     await self._requeue()
-                elif small_windows := self._find_small_windows():
-                    await self._grow(small_windows[0])
+                elif small_window := self.windows.find_too_small():
+                    await self._grow(small_window)
                 else:
                     self._holding_back = False
                     self._send_soon()
@@ -195,6 +185,7 @@ class RabbitMQSubscription:
     async def _declare(self, connection: AMQPConnection) -> None:
         form = await topology.declare_queue(connection, self.queue)
         self.form = form or (adoption.CLASSIC if self._has_refused_timeout else None)
+        self.windows.is_classic = self.form == adoption.CLASSIC
 
     def _on_lost(self, channel: Channel, why: str) -> None:
         if channel is self._channel:
@@ -209,21 +200,21 @@ class RabbitMQSubscription:
     def look_for_urgent(self) -> None:
         """Makes the next ``align`` check whether the urgent queue has been created."""
         if not self._may_not_take_urgent:
-            self.has_urgent = self.has_urgent or None
+            self.windows.has_urgent = self.windows.has_urgent or None
 
     async def _find_urgent(self, connection: AMQPConnection) -> None:
-        name = self._urgent_window.queue
-        self.has_urgent = await self._session.may_use(connection, name)
-        if self.has_urgent:  # The first urgent publish creates that queue, at any time.
+        name = self.windows.urgent.queue
+        self.windows.has_urgent = await self._session.may_use(connection, name)
+        if self.windows.has_urgent:  # The first urgent publish creates that queue, at any time.
             await topology.wait_until_started(connection, name)
 
     async def _change(self, limit: int | None) -> None:
         """Puts a new prefetch into force, or cancels all AMQP consumers. Held deliveries stay valid."""
-        self._limit = limit
+        self.windows.limit = limit
         self._must_resize = limit is not None
         if limit is None:
-            await self._cancel(self._urgent_window)
-            await self._cancel(self.window)
+            await self._cancel(self.windows.urgent)
+            await self._cancel(self.windows.main)
 
     def next_backoff(self) -> float:
         """Returns the seconds until the next attempt to subscribe. They grow with each failure in a row."""
@@ -234,65 +225,16 @@ class RabbitMQSubscription:
 
     # The size of the windows
 
-    @property
-    def _windows(self) -> list[Window]:
-        if self._limit is None:
-            return []
-        if self.has_urgent:
-            return [self._urgent_window, self.window]
-        return [self.window]
-
-    @property
-    def _slots(self) -> int:
-        if self.slots is None:
-            return self._limit or 0
-        return self.slots
-
-    @property
-    def _is_tight(self) -> bool:
-        """Whether most events start as soon as they arrive. They are slow then, so a surplus would wait for long."""
-        return self._limit is not None and self._limit < 2 * self._slots
-
-    def _allowance(self, window: Window) -> int:
-        """Returns how many events of the window's queue may be in hand."""
-        limit = self._limit or 0
-        if not self._is_tight:
-            if self._finished_count < SAMPLE_SIZE:  # A new burst may have slow jobs, which would have to be returned.
-                return min(limit, self._slots + 1)
-            return limit
-        if window is self._urgent_window:
-            return max(self.beyond, limit - self.window.in_hand)
-        # RabbitMQ would not count this worker if it had neither a consumer nor a delivery here.
-        return max(1, limit - self._urgent_window.in_hand)
-
-    def _least_size(self, window: Window) -> int:
-        """A classic queue does not count a cancelled consumer, so its window is never closed."""
-        return int(window is self.window and self.form == adoption.CLASSIC)
-
-    def _is_too_large(self, window: Window) -> bool:
-        return window.size > self._least_size(window) and window.capacity > self._allowance(window)
-
-    def _find_small_windows(self) -> list[Window]:
-        return [window for window in self._windows if window.is_too_small(self._allowance(window), self._slots)]
-
-    def _is_fragmented(self, window: Window) -> bool:
-        """Returns whether nothing is in hand, and yet no single consumer has the whole allowance."""
-        return not self._acks.in_hand and not window.is_whole(self._allowance(window))
-
     async def _resize(self) -> None:
-        """Gives each open window the size that it should have, except that ``_grow`` enlarges a tight one."""
         self._must_resize = False
-        for window in self._windows:
-            is_short = not self._is_tight and window.capacity < self._allowance(window)
-            if window.size and (self._is_too_large(window) or self._is_fragmented(window) or is_short):
-                await self._replace_consumers(window)
+        for window in self.windows.find_outdated():
+            await self._replace_consumers(window)
 
     async def _grow(self, window: Window) -> None:
-        """Adds a consumer to the window if the order does not matter, which RabbitMQ keeps only within a consumer."""
-        if window.size and (not self._is_tight or len(window.prefetches) >= MAX_CONSUMERS):
-            await self._replace_consumers(window)
+        if self.windows.may_add_consumer(window):
+            await self._consume(window, self.windows.allowance(window) - window.capacity)
         else:
-            await self._consume(window, self._allowance(window) - window.capacity)
+            await self._replace_consumers(window)
         self._holding_back = False
         self.send()  # The window may go on growing for a while.
 
@@ -306,25 +248,25 @@ class RabbitMQSubscription:
         try:
             await self._wait_until_quiet(window)
             old_consumers = list(window.prefetches)
-            room = max(self._allowance(window) - window.in_hand, self._least_size(window))
+            room = self.windows.room(window)
             if room:
                 await self._consume(window, room)
             await self._cancel(window, old_consumers)
         finally:
             self._changes = False
-        self._must_resize |= self._is_too_large(window)  # An old consumer may have received more after all.
+        self._must_resize |= self.windows.is_too_large(window)  # An old consumer may have received more.
 
     async def _wait_until_quiet(self, window: Window) -> None:
         """Waits briefly until no delivery can be in flight, and until quick events have left their room."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + QUIET_TIMEOUT
-        while loop.time() < deadline and (not self._is_full(window) or window.in_hand > self._slots):
+        while loop.time() < deadline and (not self._is_full(window) or window.in_hand > self.windows.slot_count):
             await asyncio.sleep(QUIET_INTERVAL)
 
     def _room_changed(self) -> None:
         """Lets a window grow if an event has left room that no consumer has. Other changes wait for a standstill."""
         self._cancel_standstill()
-        if not self._find_small_windows():
+        if self.windows.find_too_small() is None:
             self._watch_standstill()
         elif not self._holding_back:
             # An acknowledgement triggers the next delivery. Hold it back until that can be an urgent event.
@@ -335,9 +277,9 @@ class RabbitMQSubscription:
         """Sets a timer that resizes the windows, unless an event arrives or is settled first."""
         self._cancel_standstill()
         loop = asyncio.get_running_loop()
-        if self._is_too_large(self._urgent_window):  # Another consumer may be able to start urgent events earlier.
+        if self.windows.is_too_large(self.windows.urgent):  # Another worker may be able to start them.
             self._standstill = loop.call_later(BUSY_TIMEOUT, self._resize_soon)
-        elif not self._acks.in_hand and self._finished_count:
+        elif not self._acks.in_hand and self.windows.finished_count:
             self._standstill = loop.call_later(IDLE_TIMEOUT, self._start_afresh)
 
     def _cancel_standstill(self) -> None:
@@ -346,8 +288,8 @@ class RabbitMQSubscription:
             self._standstill = None
 
     def _start_afresh(self) -> None:
-        self._finished_count = 0
-        if any(map(self._is_fragmented, self._windows)):
+        self.windows.finished_count = 0
+        if self.windows.find_outdated():
             self._resize_soon()
 
     def _resize_soon(self) -> None:
@@ -364,7 +306,7 @@ class RabbitMQSubscription:
     async def _consume(self, window: Window, prefetch: int) -> None:
         """Adds a consumer to the window."""
         # RabbitMQ 4.3 refuses this argument for a classic queue.
-        is_classic = self.form == adoption.CLASSIC and window is self.window
+        is_classic = self.windows.is_classic and window.queue == self.queue
         arguments = {} if is_classic else {"x-consumer-timeout": CONSUMER_TIMEOUT}
         channel = self._get_channel()
         await channel.call("basic_qos", prefetch_count=prefetch)
@@ -400,8 +342,9 @@ class RabbitMQSubscription:
         self._acks.delivered([raw_message[0] for raw_message in delivered])
         deliveries = []
         has_doubts = False
+        main_window, urgent_window = self.windows.main, self.windows.urgent
         for tag, properties, body, key, redelivered, consumer in delivered:
-            window = self._urgent_window if consumer in self._urgent_window.prefetches else self.window
+            window = urgent_window if consumer in urgent_window.prefetches else main_window
             window.received[tag] = consumer
             message, count, named = messages.decode(properties, body)
             delivery = Delivery(self.events_of, message, count, Tag(self, channel, tag, count), named=named)
@@ -472,10 +415,8 @@ class RabbitMQSubscription:
             numbers = [tag.number for tag in tags if tag.channel is channel]
             now = channel.connection.loop.time()
             self._acks.finish(numbers, now)
-            self._finished_count += len(numbers)
-            self.window.settle(numbers, now)
-            if self._urgent_window.in_hand:
-                self._urgent_window.settle(numbers, now)
+            self.windows.finished_count += len(numbers)
+            self.windows.settle(numbers, now)
             self._room_changed()
             self._send_soon()
 
@@ -488,7 +429,7 @@ class RabbitMQSubscription:
             self.finish([tag])
         else:
             channel.ack(tag.number)
-            self._finished_count += 1
+            self.windows.finished_count += 1
             self._drop([tag.number])
 
     def reject(self, tag: Tag) -> None:
@@ -500,7 +441,7 @@ class RabbitMQSubscription:
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         """Has ``align`` requeue the deliveries, after it has shrunk a window through which too many would return."""
         self._returning += [delivery for delivery in deliveries if self.holds(delivery.tag)]
-        self._must_resize |= any(map(self._is_too_large, self._windows))
+        self._must_resize |= self.windows.has_too_large
         self._session.realign(self)
 
     async def _requeue(self) -> None:
@@ -525,9 +466,7 @@ class RabbitMQSubscription:
         """Forgets deliveries that were settled one by one."""
         for number in numbers:
             self._acks.drop(number)
-        now = asyncio.get_running_loop().time()
-        self.window.settle(numbers, now)
-        self._urgent_window.settle(numbers, now)
+        self.windows.settle(numbers, asyncio.get_running_loop().time())
         self._room_changed()
 
     def _send_soon(self) -> None:

@@ -8,7 +8,10 @@ older deliveries are settled, and a further consumer or a successor then takes i
 from collections.abc import Iterable
 from typing import Final
 
+from . import topology
+
 MAX_CONSUMERS: Final = 128  # active at a time; each costs a request when the window is closed
+SAMPLE_SIZE: Final = 16  # events of a burst that must be finished before more than one may wait for a slot
 MEMORY_SECONDS: Final = 10.0  # for which a consumer is remembered after it has ended
 
 
@@ -73,3 +76,127 @@ class Window:
         cancelled = set(self._left_over.values())
         cancelled.update(consumer for consumer, at in self._last_seen.items() if at >= since)
         return len(self.prefetches) + len(cancelled)
+
+
+class Windows:
+    """Decides the sizes of a subscription's two windows. Urgent events have a queue and a window of their own, so
+    they still arrive when the main one is full.
+
+    Attributes:
+        limit: The prefetch that is in force, or None while there is no subscription.
+        beyond: See ``Session.subscribe``.
+        slots: See ``Session.set_slots``.
+        has_urgent: Whether the urgent queue exists, or None if that is unknown.
+        is_classic: Whether the main queue is a classic one.
+        finished_count: How many events were finished since the subscription was last idle.
+    """
+
+    def __init__(self, queue: str) -> None:
+        self._queue = queue
+        self.beyond = 0
+        self.slots: int | None = None
+        self.is_classic = False
+        self.clear()
+
+    def clear(self) -> None:
+        """Forgets the consumers and the deliveries of a channel that is gone."""
+        self.main = Window(self._queue)
+        self.urgent = Window(topology.urgent(self._queue))
+        self.limit: int | None = None
+        self.has_urgent: bool | None = None
+        self.finished_count = 0
+
+    @property
+    def _subscribed(self) -> list[Window]:
+        if self.limit is None:
+            return []
+        if self.has_urgent:
+            return [self.urgent, self.main]
+        return [self.main]
+
+    @property
+    def in_hand(self) -> int:
+        return self.main.in_hand + self.urgent.in_hand
+
+    def settle(self, tags: list[int], now: float) -> None:
+        self.main.settle(tags, now)
+        if self.urgent.in_hand:
+            self.urgent.settle(tags, now)
+
+    # How many events may be in hand
+
+    @property
+    def slot_count(self) -> int:
+        if self.slots is None:
+            return self.limit or 0
+        return self.slots
+
+    @property
+    def _is_tight(self) -> bool:
+        """Whether most events start as soon as they arrive. They are slow then, so a surplus would wait for long."""
+        return self.limit is not None and self.limit < 2 * self.slot_count
+
+    def allowance(self, window: Window) -> int:
+        """Returns how many events of the window's queue may be in hand."""
+        limit = self.limit or 0
+        if not self._is_tight:
+            if self.finished_count < SAMPLE_SIZE:  # A new burst may have slow jobs, which would have to be returned.
+                return min(limit, self.slot_count + 1)
+            return limit
+        if window is self.urgent:
+            return max(self.beyond, limit - self.main.in_hand)
+        # RabbitMQ would not count this worker if it had neither a consumer nor a delivery in the main queue.
+        return max(1, limit - self.urgent.in_hand)
+
+    def _least_size(self, window: Window) -> int:
+        """A classic queue does not count a cancelled consumer, so its window is never closed."""
+        return int(window is self.main and self.is_classic)
+
+    def room(self, window: Window) -> int:
+        """Returns the prefetch for a consumer that replaces all those of the window."""
+        return max(self.allowance(window) - window.in_hand, self._least_size(window))
+
+    @property
+    def holds_spare(self) -> bool:
+        """Whether one event exceeds the prefetch only because the main window is never closed. If that event were
+        returned, the next one would take its place."""
+        return self.main.size == 1 and self.in_hand - 1 == self.limit
+
+    # Which window must change
+
+    def is_too_large(self, window: Window) -> bool:
+        return window.size > self._least_size(window) and window.capacity > self.allowance(window)
+
+    @property
+    def has_too_large(self) -> bool:
+        return any(map(self.is_too_large, self._subscribed))
+
+    def find_too_small(self) -> Window | None:
+        for window in self._subscribed:
+            if window.is_too_small(self.allowance(window), self.slot_count):
+                return window
+        return None
+
+    def may_add_consumer(self, window: Window) -> bool:
+        """Returns whether the window may grow by a further consumer. RabbitMQ keeps the order only within a consumer,
+        which does not matter for events that start as soon as they arrive."""
+        return not window.size or (self._is_tight and len(window.prefetches) < MAX_CONSUMERS)
+
+    def find_outdated(self) -> list[Window]:
+        """Returns the open windows whose consumers should be replaced, as after a change of the prefetch."""
+        return [window for window in self._subscribed if window.size and self._is_outdated(window)]
+
+    def _is_outdated(self, window: Window) -> bool:
+        allowance = self.allowance(window)
+        if not self.in_hand:
+            return not window.is_whole(allowance)
+        if self.is_too_large(window):
+            return True
+        return not self._is_tight and (window.capacity < allowance or len(window.prefetches) > 1)
+
+
+class FixedWindows(Windows):
+    """The windows of a shard. Its limits decide which events start, so both always have the whole prefetch."""
+
+    def allowance(self, window: Window) -> int:
+        return self.limit or 0
