@@ -2,6 +2,8 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitCluster, RabbitNode
-from testbed.waiting import TIMEOUT
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.site import new_queue
 from tests.brokers.conformance.stream_entries import messages, read
 from tests.brokers.rabbitmq.sessions import Recorder, consuming
@@ -180,3 +182,25 @@ def test_a_node_without_replicas_gets_no_cancelled_events(rabbit_installed: None
         consuming(here, consume)
         for broker in (everywhere, here, there):
             broker.close()
+
+
+@pytest.mark.medium
+@pytest.mark.rabbitmq
+def test_a_publisher_waits_for_a_stream_that_another_is_creating(rabbit_node: RabbitNode) -> None:
+    """A suspended coordinator prolongs the moment in which a new stream is visible but has not started."""
+    stream = f"{new_queue()}.stream"
+    with closing(connect(rabbit_node.url)) as first, closing(connect(rabbit_node.url)) as second:
+        first.newest(f"{new_queue()}.stream")  # The first stream starts the coordinator.
+        rabbit_node.evaluate("ok = sys:suspend(rabbit_stream_coordinator)")
+        with ThreadPoolExecutor() as pool:
+            try:
+                publishes = [pool.submit(first.publish, stream, messages(1), 0, TIMEOUT)]
+                lookup = f'element(1, rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, <<"{stream}">>)))'
+                eventually(lambda: rabbit_node.evaluate(lookup) == "ok")
+                log_size = len(rabbit_node.log())
+                publishes.append(pool.submit(second.publish, stream, messages(1), 0, TIMEOUT))
+                eventually(lambda: "resource_locked" in rabbit_node.log()[log_size:] or publishes[1].done())
+            finally:
+                rabbit_node.evaluate("ok = sys:resume(rabbit_stream_coordinator)")
+            for publish in publishes:
+                publish.result()

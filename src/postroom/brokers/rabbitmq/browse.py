@@ -15,22 +15,20 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError
 
 from . import due_times, messages, readers, topology
-from .amqp.connection import AMQPConnection, Channel, ChannelClosed, NotPermitted
+from .amqp.connection import AMQPConnection, Channel, ChannelClosed
 from .amqp.frames import Delivered
-from .declaring import is_queue_limit
+from .declaring import LOCK_RETRY_INTERVAL, take_lock
 
 PREFETCH: Final = 2_000
 PAGE_SIZE: Final = 500  # events that are judged at once
 IDLE_TIMEOUT: Final = 1.0  # seconds without an event after which a reader asks whether there are more
 STALL_TIMEOUT: Final = 15.0  # seconds without an event, although there are more, after which a visit fails
-LOCK_RETRY_INTERVAL: Final = 0.2
 COPIES_AT_ONCE: Final = 10
 """A channel with 32 pending commands for a quorum queue buffers further acknowledgements, and loses them when it is
 closed, which would leave both an event and its copy. The confirmation of each group of copies shows that the queue
 has the acknowledgements of the group before."""
 REQUEUE_TIMEOUT: Final = 2.0  # seconds to wait until RabbitMQ has requeued the events that were browsed
 REQUEUE_INTERVAL: Final = 0.005
-RESOURCE_LOCKED: Final = 405  # AMQP's reply code for an exclusive queue of another connection
 CONFIRM_TIMEOUT: Final = 30.0  # seconds for the copies of a page
 
 OFFSET: Final = "x-stream-offset"
@@ -289,24 +287,14 @@ async def lock(connection: AMQPConnection, queue: str, timeout: float | None = N
 
     Returns False if this account may not declare that queue, or if the virtual host has no room for it. Readers then
     still take turns: see ``readers``. Raises QueueLocked if the lock is not free in time."""
-    deadline = time.monotonic() + (readers.TIMEOUT if timeout is None else timeout)
-    waited = False
-    while True:
-        channel = await connection.channel()
-        try:
-            await channel.call("queue_declare", queue=topology.lock_queue(queue), exclusive=True, auto_delete=True)
-            connection.locks.add(topology.lock_queue(queue))
-            if waited:
-                await asyncio.sleep(LOCK_RETRY_INTERVAL)  # until RabbitMQ has requeued the other program's events
-            return True
-        except NotPermitted:
-            return False
-        except ChannelClosed as error:
-            if is_queue_limit(error):
-                return False
-            if error.code != RESOURCE_LOCKED:
-                raise
-            if time.monotonic() > deadline:
-                raise readers.QueueLocked(queue) from error
-        waited = True
-        await asyncio.sleep(LOCK_RETRY_INTERVAL)
+    name = topology.lock_queue(queue)
+    if timeout is None:
+        timeout = readers.TIMEOUT
+    with suppress(TimeoutError):
+        return await take_lock(connection, name, timeout=0)
+    try:
+        is_locked = await take_lock(connection, name, timeout)
+    except TimeoutError as error:
+        raise readers.QueueLocked(queue) from error
+    await asyncio.sleep(LOCK_RETRY_INTERVAL)  # until RabbitMQ has requeued the other program's events
+    return is_locked

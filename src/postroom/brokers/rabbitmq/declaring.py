@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -14,7 +14,10 @@ from postroom.errors import BrokerError
 from .amqp.connection import AMQPConnection, Channel, ChannelClosed, NotPermitted
 from .amqp.frames import ignore
 
+RESOURCE_LOCKED: Final = 405  # AMQP's reply code for an exclusive queue of another connection
 PRECONDITION_FAILED: Final = 406
+LOCK_RETRY_INTERVAL: Final = 0.2
+STREAM_LOCK_TIMEOUT: Final = 10.0  # seconds after which a stream is declared without its lock
 WRITE_DELAY: Final = 2.0  # seconds within which RabbitMQ writes a declaration to disk by itself
 
 # The arguments of all our queues. The replica count is explicit, so that no node's default decides: three, or fewer
@@ -116,6 +119,51 @@ async def declare_all(
                     " has it"
                 ) from error
         return False
+
+
+async def declare_in_turn(connection: AMQPConnection, stream: Declaration) -> None:
+    """Declares a stream, after waiting for any other process that is creating it. Raises BrokerError.
+
+    RabbitMQ confirms a second declaration before the stream has started. A publish in that moment closes the whole
+    connection."""
+    lock = f"postroom.creating.{stream.name}"
+    with suppress(NotPermitted, TimeoutError):
+        entry_count, _ = await connection.counts(stream.name) or (0, 0)
+        if not entry_count:
+            await take_lock(connection, lock, STREAM_LOCK_TIMEOUT, on_wait=connection.on_progress)
+    try:
+        await declare_all(connection, [stream])
+    finally:
+        if lock in connection.locks and connection.alive:
+            connection.locks.remove(lock)
+            async with await connection.channel() as channel:
+                await channel.call("queue_delete", queue=lock)
+
+
+async def take_lock(
+    connection: AMQPConnection, name: str, timeout: float, on_wait: Callable[[], None] = ignore
+) -> bool:
+    """Declares an exclusive queue, which serves as a lock until the connection ends or is reset. Returns False if
+    this account may not declare it, or if the virtual host has no room for it. Raises TimeoutError if another
+    connection keeps it."""
+    deadline = connection.loop.time() + timeout
+    while True:
+        try:
+            async with await connection.channel() as channel:
+                await channel.call("queue_declare", queue=name, exclusive=True, auto_delete=True)
+                connection.locks.add(name)
+            return True
+        except NotPermitted:
+            return False
+        except ChannelClosed as error:
+            if is_queue_limit(error):
+                return False
+            if error.code != RESOURCE_LOCKED:
+                raise
+            if connection.loop.time() >= deadline:
+                raise TimeoutError from error
+        on_wait()
+        await asyncio.sleep(LOCK_RETRY_INTERVAL)
 
 
 async def flush(channel: Channel) -> None:

@@ -16,7 +16,7 @@ from .amqp.connection import AMQPConnection
 from .browse import STALL_TIMEOUT, QueueBrowser
 from .confirms import ConfirmChannel
 from .connecting import ConnectionFactory
-from .declaring import Declaration, declare_all
+from .declaring import Declaration, declare_in_turn
 from .declaring import queue as declared
 from .streams import PREFETCH, entries, has_replica
 
@@ -85,7 +85,7 @@ class NoteStream:
         async with self._opening:
             confirms = self._confirms
             if confirms is None or not confirms.open:
-                await declare_all(connection, [self._stream])
+                await declare_in_turn(connection, self._stream)
                 confirms = self._confirms = await ConfirmChannel.on(connection)
         await confirms.republish(note, {}, topology.EXCHANGE, self._stream.name)
 

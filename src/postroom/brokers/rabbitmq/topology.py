@@ -25,7 +25,15 @@ from postroom.errors import BrokerError
 from . import adoption, delays
 from .amqp.connection import AMQPConnection, ChannelClosed, NotFound, NotPermitted
 from .amqp.names import SEPARATOR
-from .declaring import QUORUM, Declaration, DeclarationConflict, declare_all, exchange, probably_exists
+from .declaring import (
+    QUORUM,
+    Declaration,
+    DeclarationConflict,
+    declare_all,
+    declare_in_turn,
+    exchange,
+    probably_exists,
+)
 from .declaring import queue as queue_declaration
 
 EXCHANGE: Final = "postroom"
@@ -150,7 +158,7 @@ async def declare_stream(connection: AMQPConnection, stream: str) -> None:
     deadline = connection.loop.time() + RESTART_TIMEOUT
     while True:
         try:
-            await declare_all(connection, [queue_declaration(stream, arguments, [(EXCHANGE, stream)])])
+            await declare_in_turn(connection, queue_declaration(stream, arguments, [(EXCHANGE, stream)]))
             return
         except NotFound:
             if connection.loop.time() > deadline:
