@@ -16,6 +16,9 @@ from postroom.cli.main import main as run_command
 
 from . import FOLDER, PLAN
 
+BROKER_LOCK = threading.Lock()
+"""A command closes the process's broker when it ends, so no enqueue may run beside it."""
+
 
 def main() -> None:
     with (FOLDER / "stderr-client").open("wb") as log:
@@ -29,7 +32,8 @@ def main() -> None:
     for word in map(str.strip, sys.stdin):
         answer = None
         if word == "look":
-            answer = look()
+            with BROKER_LOCK:
+                answer = look()
         elif word != "ready":
             threading.Thread(target=enqueue_in_bursts, args=[getattr(PLAN, word)], daemon=True).start()
         print(json.dumps(answer), flush=True)
@@ -52,7 +56,8 @@ def enqueue_in_bursts(calls: list[SimpleNamespace]) -> None:
     began = time.monotonic()
     for at, burst in itertools.groupby(calls, lambda call: call.at):
         time.sleep(max(0.0, began + at - time.monotonic()))
-        enqueue(list(burst))
+        with BROKER_LOCK:
+            enqueue(list(burst))
 
 
 def enqueue(calls: list[SimpleNamespace]) -> None:
