@@ -19,7 +19,7 @@ from postroom.errors import BrokerError, SettingsError
 
 from . import address, adoption, delays, expiry, policies, probes, topology
 from .ack_timeout import parse_version
-from .amqp.connection import AMQPConnection
+from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import QueueBrowser
 from .connecting import CannotConnect, reach
 from .declaring import HOW_TO_REPLACE, Declaration, DeclarationConflict, flush
@@ -153,6 +153,8 @@ def leaders(
             run(partial(_subscribe_if_idle, queue=queue))
         except CannotConnect:
             return  # the doctor's next question will say why
+        except NotPermitted:
+            continue  # This account cannot tell.
         except BrokerError as error:
             remedy = (
                 "start the RabbitMQ nodes that are down; if none is, delete the queue, and Postroom creates it again:"
