@@ -20,7 +20,6 @@ def broker(rabbit_node):
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.medium
 def test_restarts_and_looks_count_as_one_return_and_keep_the_order(broker):
     queue, events = new_queue(), messages(5)
     broker.publish(queue, events, 0, 30)
@@ -33,7 +32,7 @@ def test_restarts_and_looks_count_as_one_return_and_keep_the_order(broker):
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_shard_that_moves_often_counts_one_return(broker):
     queue = new_queue()
     broker.publish(queue, [message(**{h.KEY: "a"})], 0, 30)
@@ -60,6 +59,7 @@ def test_no_delivery_limit_buries_an_event_that_is_given_back_often(broker, rabb
 
 
 @on_simulated_rabbitmq
+@pytest.mark.medium
 def test_a_job_that_waits_through_many_restarts_is_no_suspect(simulated):
     simulated.rabbitmq.delivery_limit = 20
     simulated.publish("plain", *({"do": "wait", "seconds": 3, "n": n} for n in range(30)))
@@ -76,6 +76,7 @@ def test_a_job_that_waits_through_many_restarts_is_no_suspect(simulated):
 
 @on_simulated_rabbitmq
 @pytest.mark.parametrize("looks", [0, 3])
+@pytest.mark.medium
 def test_a_job_that_kills_its_whole_worker_is_buried(simulated, looks):
     (poison,) = simulated.publish("plain", {"do": "gate", "n": "poison"})
     simulated.publish("plain", {"n": "healthy"})

@@ -1,5 +1,6 @@
 """A session holds no more than its prefetch, however often that changes, and is counted as one worker."""
 
+import asyncio
 import random
 import time
 from contextlib import closing
@@ -13,6 +14,7 @@ from testbed.scene import until
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, message, messages, new_queue
+from tests.brokers.rabbitmq.sessions import consuming
 from tests.core.consumer.simulated import on_simulated_rabbitmq, under_both_commands, under_worker
 
 
@@ -45,10 +47,14 @@ def test_a_changed_prefetch_includes_what_is_held_already(broker):
 
 @pytest.mark.rabbitmq
 @pytest.mark.medium
-def test_a_worker_with_several_consumers_is_counted_once(broker):
+def test_a_worker_with_several_consumers_is_counted_once(broker, rabbit_node):
     queue = new_queue()
+    broker.declare(queue)
     broker.publish(queue, messages(20), 0, 30)
-    with closing(Consumer(broker)) as first, closing(Consumer(broker)) as second:
+    rabbit_node.add_user(queue, "secret")
+    rabbit_node.set_permissions("/", queue, r"^amq\.gen.*$", ".*", rf"^(amq\.gen.*|postroom\..*|{queue})$")
+    restricted = connect(rabbit_node.url.replace("guest:guest", f"{queue}:secret"))
+    with closing(restricted), closing(Consumer(restricted)) as first, closing(Consumer(broker)) as second:
         first.take(queue, 1)
         first.take(queue, 1, prefetch=2)
         first.take(queue, 1, prefetch=3)
@@ -61,7 +67,36 @@ def test_a_worker_with_several_consumers_is_counted_once(broker):
         assert first.shared(queue)
 
 
-# Whole workers, on the simulated server
+# On the simulated server
+
+
+@on_simulated_rabbitmq
+def test_no_history_of_changes_overfills_a_window_or_leaves_a_slot_idle(simulated):
+    chance, events = random.Random(0), messages(3000)
+    simulated.broker.publish("plain", events, 0, 30)
+
+    async def body(session, recorder):
+        held, prefetch, slots = recorder.deliveries, 1, 1
+        session.subscribe("plain", prefetch)
+        for _ in range(150):
+            step = chance.choice(["change", "finish", "finish", "return"])
+            if step == "change":
+                slots = chance.choice([1, 2, 8])
+                prefetch = slots * chance.choice([1, 1, 2, 10])
+                session.subscribe("plain", prefetch)
+                session.set_slots("plain", slots)
+            elif step == "finish":
+                finished = chance.sample(held, chance.randint(0, len(held)))
+                session.ack(finished)
+                held[:] = [delivery for delivery in held if delivery not in finished]
+            else:
+                session.give_back(held[prefetch:])
+                del held[prefetch:]
+            held_before = len(held)
+            await asyncio.sleep(0.5)
+            assert slots <= len(held) <= max(prefetch, held_before)
+
+    consuming(simulated.broker, body)
 
 
 def warm_up(simulated):
@@ -73,6 +108,7 @@ def warm_up(simulated):
 
 @on_simulated_rabbitmq
 @under_both_commands
+@pytest.mark.medium
 def test_one_worker_keeps_the_order_behind_a_slow_job(simulated):
     simulated.consumer(*(["plain"] if simulated.command == "worker" else ["--queue_name", "plain"]))
     warm_up(simulated)
@@ -90,6 +126,7 @@ def test_one_worker_keeps_the_order_behind_a_slow_job(simulated):
 @on_simulated_rabbitmq
 @under_worker
 @pytest.mark.parametrize("urgent_share", [0, 0.5, 1])
+@pytest.mark.medium
 def test_slow_jobs_after_quick_ones_do_not_circulate(simulated, urgent_share):
     chance = random.Random(0)
     simulated.broker.declare("plain")

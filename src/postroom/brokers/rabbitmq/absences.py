@@ -154,9 +154,10 @@ def is_optional(name: str) -> bool:
 
 async def look_up(connection: AMQPConnection, lookup: Lookup) -> set[Resource] | None:
     """Returns what a worker knows to be missing, or None if no worker listens. Raises BrokerError."""
+    question = msgspec.json.encode(lookup)
     deadline = time.monotonic() + ANSWER_TIMEOUT
     with suppress(msgspec.MsgspecError):
-        async with aclosing(broadcast(connection, msgspec.json.encode(lookup), ANSWER_TIMEOUT)) as pages:
+        async with aclosing(broadcast(connection, topology.EXCHANGE, question, ANSWER_TIMEOUT)) as pages:
             async for page in pages:
                 if page:
                     return msgspec.json.decode(page[0], type=set[Resource])
@@ -165,13 +166,15 @@ async def look_up(connection: AMQPConnection, lookup: Lookup) -> set[Resource] |
     return None
 
 
-async def broadcast(connection: AMQPConnection, question: bytes, seconds: float) -> AsyncGenerator[list[bytes]]:
+async def broadcast(
+    connection: AMQPConnection, exchange: str, question: bytes, seconds: float
+) -> AsyncGenerator[list[bytes]]:
     """Sends a question to all workers, and yields the new answers every few milliseconds, for up to ``seconds``. It
     ends at once if no worker listens. Raises BrokerError."""
     answers = await QueueBrowser.on(connection, topology.REPLIES, 0, no_ack=True)
     returned = []
     answers.channel.on_return = lambda method, _: returned.append(method)
-    answers.channel.publish(topology.EXCHANGE, ROUTING_KEY, question, mandatory=True, reply_to=topology.REPLIES)
+    answers.channel.publish(exchange, ROUTING_KEY, question, mandatory=True, reply_to=topology.REPLIES)
     deadline = time.monotonic() + seconds
     with suppress(NotFound):
         while not returned and time.monotonic() < deadline:

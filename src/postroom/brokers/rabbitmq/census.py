@@ -6,18 +6,19 @@ worker. It may belong to another program, or to release 0.9 or an earlier one.
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
-from . import absences
+from . import absences, topology
 from .amqp.connection import AMQPConnection
 
-TIMEOUT: Final = 1.0  # seconds to wait while some consumers are unclaimed
+TIMEOUT: Final = 2.0  # seconds to wait while several consumers are unclaimed
 STRAGGLER_TIMEOUT: Final = 0.5  # seconds to wait if more are claimed than were counted, which may hide a worker
+MIN_WAIT: Final = 0.1  # seconds to wait for that to show, if a worker claims several
 
 
 class Question(Struct, tag="Census"):
@@ -51,16 +52,26 @@ async def count_workers(connection: AMQPConnection, consumers: Mapping[str, int]
     Raises BrokerError."""
     unclaimed = dict(consumers)
     workers = dict.fromkeys(consumers, 0)
+    has_several = False
     asked_at = time.monotonic()
     question = msgspec.json.encode(Question(list(consumers), age))
-    async with aclosing(absences.broadcast(connection, question, TIMEOUT)) as pages:
+    # Every worker listens to this exchange, even with an account that may read only its own queues.
+    async with aclosing(absences.broadcast(connection, topology.CONTROL, question, TIMEOUT)) as pages:
         async for page in pages:
             for body in page:
                 for queue, share in msgspec.json.decode(body, type=Answer).items():
                     workers[queue] += share.is_present
                     unclaimed[queue] -= share.consumers
-            if not any(unclaimed.values()):
-                break
-            if max(unclaimed.values()) <= 0 and time.monotonic() > asked_at + STRAGGLER_TIMEOUT:
+                    has_several = has_several or share.consumers > 1
+            if time.monotonic() >= asked_at + _seconds_to_wait(unclaimed.values(), has_several=has_several):
                 break
     return {queue: workers[queue] + max(0, unclaimed[queue]) for queue in consumers}
+
+
+def _seconds_to_wait(unclaimed_counts: Collection[int], *, has_several: bool) -> float:
+    """Returns how long further answers could change the result. A single unclaimed consumer is one worker anyway."""
+    if max(unclaimed_counts) > 1:
+        return TIMEOUT
+    if min(unclaimed_counts) < 0:
+        return STRAGGLER_TIMEOUT
+    return MIN_WAIT if has_several else 0.0
