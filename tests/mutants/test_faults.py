@@ -6,7 +6,7 @@ from tests.tiers import TIERS, Tier
 
 from . import load
 
-POINTS = 24
+POINTS = 26
 """The number of promises in the contract."""
 
 
