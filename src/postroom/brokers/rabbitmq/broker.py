@@ -178,7 +178,7 @@ class RabbitMQBroker(Broker):
             answers |= self._inspect(unsampled, control.all_figures, unsampled, self._declared)
         counted = {queue: figures for queue, figures in answers.items() if isinstance(figures, Figures)}
         consumers = {queue: figures.consumers for queue, figures in counted.items()}
-        workers = self._count_workers(consumers, age=2 * SAMPLE_INTERVAL if len(unsampled) < len(queues) else 0.0)
+        workers = self._count_workers(consumers, age=SAMPLE_INTERVAL if len(unsampled) < len(queues) else 0.0)
         for queue, figures in counted.items():
             answers[queue] = structs.replace(control.with_activity(figures, samples, queue), consumers=workers[queue])
         return {queue: answers[queue] for queue in queues}

@@ -17,8 +17,8 @@ from . import absences, topology
 from .amqp.connection import AMQPConnection
 
 TIMEOUT: Final = 2.0  # seconds to wait while several consumers are unclaimed
-STRAGGLER_TIMEOUT: Final = 0.5  # seconds to wait if more are claimed than were counted, which may hide a worker
-MIN_WAIT: Final = 0.1  # seconds to wait for that to show, if a worker claims several
+STRAGGLER_TIMEOUT: Final = 0.3  # seconds to wait if a worker claims several, of which some may have gone
+COUNT_AGE: Final = 2.0  # seconds that may pass between a count of the consumers and a worker's answer
 
 
 class Question(Struct, tag="Census"):
@@ -54,7 +54,7 @@ async def count_workers(connection: AMQPConnection, consumers: Mapping[str, int]
     workers = dict.fromkeys(consumers, 0)
     has_several = False
     asked_at = time.monotonic()
-    question = msgspec.json.encode(Question(list(consumers), age))
+    question = msgspec.json.encode(Question(list(consumers), age + COUNT_AGE))
     # Every worker listens to this exchange, even with an account that may read only its own queues.
     async with aclosing(absences.broadcast(connection, topology.CONTROL, question, TIMEOUT)) as pages:
         async for page in pages:
@@ -72,6 +72,6 @@ def _seconds_to_wait(unclaimed_counts: Collection[int], *, has_several: bool) ->
     """Returns how long further answers could change the result. A single unclaimed consumer is one worker anyway."""
     if max(unclaimed_counts) > 1:
         return TIMEOUT
-    if min(unclaimed_counts) < 0:
+    if has_several:
         return STRAGGLER_TIMEOUT
-    return MIN_WAIT if has_several else 0.0
+    return 0.0

@@ -724,7 +724,7 @@ class RabbitMQSession(Session):
         answer = {}
         for queue in self._subscriptions.keys() & question.queues:
             window = self._subscriptions[queue].windows.main
-            recent_count = window.count_consumers(now - question.seconds - ACK_LAG)
+            recent_count = window.count_consumers(now - question.seconds)
             if recent_count:
                 answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)
         return answer
