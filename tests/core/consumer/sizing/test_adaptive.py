@@ -466,6 +466,16 @@ def test_after_a_reload_new_jobs_do_not_wait_for_those_of_the_old_code(simulated
     assert len(simulated.ns()) == 40
 
 
+def test_a_reload_does_not_make_a_backlog_look_slower(simulated):
+    simulated.publish("waits", *[{"seconds": 200}] * 8)
+    worker = start(simulated)
+    simulated.until(lambda: len(simulated.ns("begin")) == 8)
+    worker.send_signal(signal.SIGHUP)
+    simulated.until(lambda: "loaded the new code" in simulated.log())
+    (report,) = simulated.broker.reports({"waits": 1}, 2)
+    assert report.slots >= 8
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize("quick_jobs", [0, 20])
 def test_large_jobs_stay_within_the_memory(simulated, quick_jobs):

@@ -228,7 +228,7 @@ class StatusReporter:
         pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
         emptied_at = self._checked_at if queue.name in self._idle_queues else queue.emptied
         tally = queue.timing.tally
-        slots = queue.capacity.slots
+        slots = self._count_slots(queue)
         running = sorted(running_by_queue.get(queue.name, []), key=lambda event: -event.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(event, stack="") for event in running[MAX_STACKS:]]
         backlog = self._key_backlog(queue.name)
@@ -278,6 +278,13 @@ class StatusReporter:
             draining=queue.subscription.is_draining,
         )
         return queue.recovery.add_to(report)
+
+    def _count_slots(self, queue: QueueState) -> int:
+        """Returns how many events of the queue can run at a time. Just after a reload, the queue has few slots again,
+        and the events of the old code show better what it will reach."""
+        old_executors = (executor for executor in self._executors.all if executor.stopping)
+        old_slots = sum(executor.workload.slots.get(queue.name, 0) for executor in old_executors)
+        return max(queue.capacity.slots, old_slots)
 
     def _bottleneck(self, queue: QueueState, running_count: int) -> str:
         """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""
