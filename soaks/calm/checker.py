@@ -13,8 +13,8 @@ MAX_RATIO = 1.2
 """How many times as long as the quickest broker another may need."""
 MAX_DELIVERIES = 1.5
 """How often RabbitMQ may deliver a job, on average."""
-MAX_KEYED_RATIO = 1.5
-MAX_KEYED_DELIVERIES = 2.5
+MAX_KEYED_RATIO = 1.4
+MAX_KEYED_DELIVERIES = 2.0
 """The same limits for RabbitMQ in rounds with keys, where a worker can choose only among the jobs that it holds."""
 
 COMPLAINT = re.compile(r"^\S+ \S+ (warning|error|critical) |\b(WARNING|ERROR|CRITICAL)\b|Warning: |^Traceback ")
