@@ -31,6 +31,17 @@ def test_the_limit_doubles_while_jobs_are_as_quick_as_before():
     assert Backlog().run(7, lambda jobs: 1) == [8, 16, 32, 64, 128, 256, 256]
 
 
+@pytest.mark.parametrize("has_grown", [False, True])
+def test_quick_jobs_do_not_hold_later_slow_ones_back(has_grown):
+    backlog = Backlog(64)
+    if has_grown:
+        backlog.run(2, lambda jobs: 0.001)
+    backlog.now += 1
+    for _ in range(8):
+        backlog.rule.ended(backlog.now, 0.001, 1, succeeded=True)
+    assert backlog.run(5, lambda jobs: 10)[-1] == 64
+
+
 @pytest.mark.parametrize(("ceiling", "limits"), [(3, [3, 3, 3, 3]), (20, [8, 16, 20, 20])])
 def test_the_limit_never_passes_the_ceiling(ceiling, limits):
     assert Backlog(ceiling).run(4, lambda jobs: 1) == limits

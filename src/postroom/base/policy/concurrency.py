@@ -23,6 +23,8 @@ DEFAULT_CEILING: Final = 64
 TOLERANCE: Final = 1.4
 """The limit rises after a round that costs at most so many times the usual. After any other it falls by a quarter,
 or by half if the round costs twice the usual."""
+OTHER_WORK_FACTOR: Final = 100
+"""A round that costs so many times the usual has other work than the earlier ones, and is not compared."""
 RESTART_PERIOD: Final = 300.0
 """A queue that was slowed starts over when the wall clock passes a multiple of so many seconds. All workers do that
 at the same time, so none takes the load of the others for normal."""
@@ -196,6 +198,11 @@ class ConcurrencyLimit:
     def _judge_cost(self, now: float, last_round: _Round) -> None:
         """Raises the limit if the round's jobs were as quick as usual, and lowers it if they were slower."""
         cost = last_round.typical_seconds
+        if self._usual_cost is not None and cost > OTHER_WORK_FACTOR * self._usual_cost:
+            has_grown = self.limit > self._base
+            self.start_over(now)
+            if has_grown:  # Only the first limit shows what the new work costs.
+                return
         usual_cost = self._usual_cost or cost
         blended_cost = math.sqrt(usual_cost * cost)
         if cost <= TOLERANCE * usual_cost:
