@@ -131,10 +131,10 @@ class Session(ABC):
         The listener may only give back the latest events of an ordered key. Before a queue gains or loses ``keys``
         or their order, the listener must unsubscribe, settle all its events, and ``flush``."""
 
-    def set_slots(self, queue: str, slots: int) -> None:  # noqa: B027 - optional
+    def set_slots(self, queue: str, slots: int, *, is_estimate: bool) -> None:  # noqa: B027 - optional
         """Says how many events of a subscribed queue the listener can start at once; by default, the whole prefetch.
         A broker on which a change of the prefetch is costly may deliver less than the prefetch, as long as that
-        fills the slots."""
+        fills the slots. It does so at the start of each burst if the prefetch ``is_estimate`` from earlier events."""
 
     @abstractmethod
     def unsubscribe(self, queue: str) -> None:

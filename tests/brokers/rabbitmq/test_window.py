@@ -84,7 +84,7 @@ def test_no_history_of_changes_overfills_a_window_or_leaves_a_slot_idle(simulate
                 slots = chance.choice([1, 2, 8])
                 prefetch = slots * chance.choice([1, 1, 2, 10])
                 session.subscribe("plain", prefetch)
-                session.set_slots("plain", slots)
+                session.set_slots("plain", slots, is_estimate=True)
             elif step == "finish":
                 finished = chance.sample(held, chance.randint(0, len(held)))
                 session.ack(finished)

@@ -397,10 +397,12 @@ class RabbitMQSession(Session):
             subscription.wanted = limit
             self.realign(subscription, fresh=fresh)
 
-    def set_slots(self, queue: str, slots: int) -> None:
+    def set_slots(self, queue: str, slots: int, *, is_estimate: bool) -> None:
         subscription = self._subscriptions[queue]
-        if subscription.windows.slots != slots:
-            subscription.windows.slots = slots
+        windows = subscription.windows
+        if windows.slots != slots or windows.is_estimate != is_estimate:
+            windows.slots = slots
+            windows.is_estimate = is_estimate
             self.realign(subscription)
 
     def _add(self, subscription: RabbitMQSubscription) -> None:

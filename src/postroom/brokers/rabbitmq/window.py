@@ -86,6 +86,7 @@ class Windows:
         limit: The prefetch that is in force, or None while there is no subscription.
         beyond: See ``Session.subscribe``.
         slots: See ``Session.set_slots``.
+        is_estimate: See ``Session.set_slots``.
         has_urgent: Whether the urgent queue exists, or None if that is unknown.
         is_classic: Whether the main queue is a classic one.
         finished_count: How many events were finished since the subscription was last idle.
@@ -95,6 +96,7 @@ class Windows:
         self._queue = queue
         self.beyond = 0
         self.slots: int | None = None
+        self.is_estimate = False
         self.is_classic = False
         self.clear()
 
@@ -140,7 +142,8 @@ class Windows:
         """Returns how many events of the window's queue may be in hand."""
         limit = self.limit or 0
         if not self._is_tight:
-            if self.finished_count < SAMPLE_SIZE:  # A new burst may have slow jobs, which would have to be returned.
+            if self.is_estimate and self.finished_count < SAMPLE_SIZE:
+                # A new burst may have slow jobs, which would have to be returned.
                 return min(limit, self.slot_count + 1)
             return limit
         if window is self.urgent:

@@ -80,18 +80,19 @@ class Subscriptions:
         min_prefetch = queue.capacity.slots + queue.capacity.with_old_code
         min_prefetch += len(queue.recovery.undecided) + queue.held_suspects
         slots = min_prefetch * queue.events_per_slot
+        is_estimate = queue.declaration.prefetch is None and not queue.is_batch
         must_be_exact = exact or gate.needs_exact_prefetch or current_prefetch < min(target, min_prefetch)
         needs_correction = must_be_exact and target != current_prefetch
         has_doubled_or_halved = target >= 2 * current_prefetch or target <= current_prefetch // 2
         is_worth_a_request = not queue.is_subscribed or has_doubled_or_halved or needs_correction
         if not is_worth_a_request and (demand is None or not gate.must_announce(demand)):
-            self._session.set_slots(queue.name, slots)
+            self._session.set_slots(queue.name, slots, is_estimate=is_estimate)
             return
         queue.subscription.is_open = True
         queue.subscription.prefetch = target
         gate.demand = demand
         self._session.subscribe(queue.name, target, demand, beyond=queue.extra_urgent_prefetch)
-        self._session.set_slots(queue.name, slots)
+        self._session.set_slots(queue.name, slots, is_estimate=is_estimate)
         # A suspect would return as a copy, at the end of its queue.
         if queue.waiting and gate.may_have_surplus(target, current_prefetch) and not queue.suspects.are_recent:
             self.share(queue)
