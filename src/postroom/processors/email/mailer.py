@@ -5,8 +5,8 @@ import time
 from typing import Final, NamedTuple, NoReturn
 
 from postroom import Bury
+from postroom.processors.breaker import Breaker, Paused
 
-from .breaker import Breaker, MailerPaused, format_reason
 from .causes import Cause
 from .connections import Receipt, RecipientRefused, create_connection
 from .failures import Failure, describe_error
@@ -68,7 +68,7 @@ class Mailer:
         Raises:
             Bury: The provider refuses the recipient or the message for good.
             MailboxUnavailable: The recipient cannot get it now.
-            MailerPaused: The provider accepts no mail at present.
+            Paused: The provider accepts no mail at present.
             Exception: The backend's error, if this mail alone should be retried later.
         """
         began_at = time.monotonic()
@@ -96,7 +96,7 @@ class Mailer:
             reason, error, since = self._refusal
             # Another worker may have the connections, and can send the mail.
             outage_seconds = time.monotonic() - since
-            raise MailerPaused(reason, seconds=0.0, outage_seconds=outage_seconds, affects_all=False) from error
+            raise Paused(reason, seconds=0.0, outage_seconds=outage_seconds, affects_all=False) from error
 
     def _send_once(self, mail: Mail, attempt: _Attempt) -> Receipt:
         connection = attempt.lease.connection
@@ -158,7 +158,10 @@ class Mailer:
 
     def _pause(self, attempt: _Attempt, failure: Failure, error: Exception) -> NoReturn:
         self._pool.forget_limit()  # The refusals before an outage say nothing about the server's limit.
-        raise self._breaker.trip(attempt.event_id, failure, error, is_probe=attempt.is_probe) from error
+        reason = format_reason(error, failure)
+        raise self._breaker.trip(
+            attempt.event_id, reason, error, retry_after=failure.retry_after, is_probe=attempt.is_probe
+        ) from error
 
 
 def _defer(failure: Failure, error: Exception) -> NoReturn:
@@ -166,3 +169,9 @@ def _defer(failure: Failure, error: Exception) -> NoReturn:
     if isinstance(error, smtplib.SMTPResponseException | smtplib.SMTPRecipientsRefused):
         raise smtplib.SMTPException(failure.reason) from error
     raise error
+
+
+def format_reason(error: Exception, failure: Failure) -> str:
+    """Returns ``ExceptionName: reason``, the format in which Postroom shows any other error."""
+    prefix = f"{type(error).__name__}: "
+    return prefix + failure.reason.removeprefix(prefix)

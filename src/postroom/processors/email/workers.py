@@ -15,9 +15,9 @@ from django.dispatch import Signal
 
 from postroom import Bury, Drop, Retry, Worker, assign_queue, current_event
 from postroom.django.toolkit import Outage, on_primary
+from postroom.processors.breaker import Paused
 
 from .backend import has_several_mailers, publish
-from .breaker import MailerPaused
 from .connections import Receipt
 from .mailer import MailboxUnavailable, Mailer
 from .models import StoredMail
@@ -112,7 +112,7 @@ def _send(mail: Mail) -> Receipt:
         # An ordinary failure would count against the queue, and three full mailboxes would raise an alarm.
         delay = random.uniform(0, min(emails.backoff * 2 ** (event.attempt - 1), MAX_BACKOFF))
         raise Retry(str(error), after=delay, max_attempts=emails.max_attempts) from error
-    except MailerPaused as pause:
+    except Paused as pause:
         waited = 0.0 if event.first_failed is None else time.time() - event.first_failed
         if waited >= MAX_WAIT or event.attempt >= emails.max_attempts:
             raise Bury(f"it has waited too long for its mailer: {pause}") from pause.__cause__

@@ -9,8 +9,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from .failures import Failure
-
 log = logging.getLogger(__name__)
 
 FIRST_PAUSE: Final = 1.0
@@ -24,7 +22,7 @@ REPEAT_PROBE_DELAY: Final = 1.0
 MAX_SUSPECTS: Final = 1000
 
 
-class MailerPaused(Exception):
+class Paused(Exception):
     """The mail must wait for ``seconds``, because of an outage that began ``outage_seconds`` ago. With
     ``affects_all``, no other mail of the mailer should be tried meanwhile."""
 
@@ -49,9 +47,9 @@ class _Outage:
     latest_probe: str = ""
     deferred_probes: set[str] = field(default_factory=set)
 
-    def make_error(self, now: float) -> MailerPaused:
+    def make_error(self, now: float) -> Paused:
         seconds = max(0.0, self.paused_until - now)
-        return MailerPaused(self.reason, seconds=seconds, outage_seconds=now - self.began_at, affects_all=True)
+        return Paused(self.reason, seconds=seconds, outage_seconds=now - self.began_at, affects_all=True)
 
 
 class Breaker:
@@ -72,7 +70,7 @@ class Breaker:
             return self._outage is None and self._former_probes.count(event_id) >= 2
 
     def check(self, event_id: str) -> None:
-        """Raises MailerPaused if the mail must wait."""
+        """Raises Paused if the mail must wait."""
         with self._lock:
             outage = self._outage
             if outage is None:
@@ -84,13 +82,13 @@ class Breaker:
             elif event_id in outage.probes and event_id not in outage.deferred_probes:
                 outage.deferred_probes.add(event_id)
                 outage_seconds = now - outage.began_at
-                raise MailerPaused(
+                raise Paused(
                     outage.reason, seconds=REPEAT_PROBE_DELAY, outage_seconds=outage_seconds, affects_all=False
                 ) from outage.error
 
     @contextmanager
     def admit(self, event_id: str) -> Iterator[bool]:
-        """Surrounds an attempt to send, and yields whether it is a probe. Raises MailerPaused."""
+        """Surrounds an attempt to send, and yields whether it is a probe. Raises Paused."""
         if self._outage is not None:
             with self._probe_lock:
                 self.check(event_id)
@@ -102,10 +100,11 @@ class Breaker:
                     return
         yield False
 
-    def trip(self, event_id: str, failure: Failure, error: Exception, *, is_probe: bool) -> MailerPaused:
+    def trip(
+        self, event_id: str, reason: str, error: Exception, *, retry_after: float | None, is_probe: bool
+    ) -> Paused:
         """Begins a pause, unless the mail was already on its way when the present one began. Returns the error for
         the mail."""
-        reason = format_reason(error, failure)
         with self._lock:
             now = time.monotonic()
             outage = self._outage
@@ -117,7 +116,7 @@ class Breaker:
                 outage.error = error
             else:
                 return outage.make_error(now)
-            requested_pause = min(failure.retry_after or 0.0, MAX_REQUESTED_PAUSE)
+            requested_pause = min(retry_after or 0.0, MAX_REQUESTED_PAUSE)
             outage.paused_until = now + max(outage.pause, requested_pause)
             outage.probes.add(event_id)
             outage.latest_probe = event_id
@@ -125,9 +124,3 @@ class Breaker:
             pause = outage.make_error(now)
         log.warning("a mailer's mails wait for %.0f s: %s", pause.seconds, reason)
         return pause
-
-
-def format_reason(error: Exception, failure: Failure) -> str:
-    """Returns ``ExceptionName: reason``, the format in which Postroom shows any other error."""
-    prefix = f"{type(error).__name__}: "
-    return prefix + failure.reason.removeprefix(prefix)
