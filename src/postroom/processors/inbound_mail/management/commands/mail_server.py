@@ -1,9 +1,9 @@
 import asyncio
+import signal
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from postroom.base.system.child_processes import stop_signals
 from postroom.processors.inbound_mail.accept import LARGEST, accept, recipient_rejection
 
 try:
@@ -37,8 +37,10 @@ class Command(BaseCommand):
     async def _serve(self, host: str, port: int) -> None:
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
-        for number in stop_signals():
+        for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A deploy sends it, and nohup ignores it.
+            loop.add_signal_handler(signal.SIGHUP, stop.set)
         server = await loop.create_server(lambda: MailServer(loop), "" if host == "*" else host, port)
         name, port = server.sockets[0].getsockname()[:2]
         self.stdout.write(f"receiving mails on {name}:{port}")
