@@ -1,14 +1,16 @@
 """Sends one mail after another with one instance of a backend."""
 
 import logging
+import selectors
 import smtplib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from email.errors import MessageError
 from email.utils import parseaddr
 from typing import Any, NamedTuple
 
+from django.core.mail import EmailMessage
 from django.core.mail.backends.filebased import EmailBackend as FileBackend
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 
@@ -25,12 +27,17 @@ log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT = 60.0
 """Seconds that an SMTP server may take to reply, unless Django's settings give a timeout."""
+MAX_MAILS_PER_SESSION = 10
+"""Exim keeps any further mail of a session until its next queue run, and its replies do not say so."""
+MAX_REFUSALS_PER_MAIL = 9
+"""After more refused recipients, Postfix delays each reply by a second, and later ends the session."""
 
 _MALFORMED = (ValueError, LookupError, MessageError)
+_SHARED_CAUSES = (Cause.ACCOUNT, Cause.TOO_MANY_CONNECTIONS, Cause.CONNECTION)
 
 
 class Receipt(NamedTuple):
-    """The recipients that the provider has ``accepted``, and a copy of the mail for each one that it has not."""
+    """The recipients that the provider has ``accepted``, and copies of the mail for the others."""
 
     accepted: list[str]
     remaining: list[Mail]
@@ -76,7 +83,19 @@ class Connection:
             log.debug("a connection for mail could not be closed", exc_info=True)
 
     def send(self, mail: Mail) -> Receipt:
-        """Sends the mail. Raises the backend's errors, and RecipientRefused."""
+        """Sends the mail. Raises the backend's errors, RecipientRefused, and Bury if the mail is malformed. If only
+        some of its addresses are malformed, the receipt has a copy for the other recipients instead."""
+        try:
+            return self._send(mail)
+        except Exception as error:
+            if describe_error(error).cause in _SHARED_CAUSES:
+                raise
+            copies = _separate_malformed_addresses(mail)
+            if not copies:
+                raise
+            return Receipt([], copies)
+
+    def _send(self, mail: Mail) -> Receipt:
         message = QueuedMessage(mail)
         try:
             self._backend.send_messages([message])
@@ -101,6 +120,8 @@ class SmtpConnection(Connection):
         if getattr(backend, "timeout", None) is None:
             backend.timeout = DEFAULT_TIMEOUT
         self._envelopes: list[list[str]] = []  # the recipients of each transaction for the current mail
+        self._refusal_count = 0  # in the current transaction
+        self._transaction_count = 0  # in the current session
 
     @property
     def _client(self) -> smtplib.SMTP | None:
@@ -108,19 +129,25 @@ class SmtpConnection(Connection):
         return client if isinstance(client, smtplib.SMTP) else None
 
     def is_alive(self) -> bool:
-        """Checks the connection with NOOP.
+        """Returns False if the server has closed the idle connection, or has announced that it will.
 
-        Servers close idle connections. If that were noticed only while sending, it would be unknown whether the mail
-        was sent."""
+        It sends no NOOP, which would cost a round trip for each mail, and which Exim allows only ten times."""
         if self._client is None:
             return True  # A subclass may not use smtplib.
-        with suppress(OSError):
-            if self._client.noop()[0] == 250:
-                return True
+        if self._client.sock is not None:
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._client.sock, selectors.EVENT_READ)
+                if not selector.select(timeout=0):
+                    return True
         self._abort()
         return False
 
     def open(self) -> None:
+        """Opens the backend unless it is open, and begins a new session if this one has had enough mails."""
+        if self._transaction_count >= MAX_MAILS_PER_SESSION:
+            self.close()
+        if self._client is None:
+            self._transaction_count = 0
         try:
             self._backend.open()
         except BaseException as error:  # The next mail must not use an unauthenticated connection.
@@ -129,30 +156,71 @@ class SmtpConnection(Connection):
                 error.filename = f"{self._backend.host}:{self._backend.port}"  # makes the message name the server
             raise
 
-    def send(self, mail: Mail) -> Receipt:
-        """Sends the mail. Raises Bury if it is malformed, and smtplib's errors unless these concern only single ones
-        of several recipients."""
+    def _send(self, mail: Mail) -> Receipt:
+        """Raises smtplib's errors, unless these concern only single ones of several recipients."""
         self._envelopes = []
         try:
-            recipients, refused = self._transmit(mail)
-        except smtplib.SMTPRecipientsRefused as error:
-            can_split = len(self._envelopes) == 1 and len(self._envelopes[0]) > 1
-            if not can_split or describe_error(error).cause not in (Cause.REFUSED, Cause.MAILBOX, Cause.DEFERRED):
+            with self._limit_refusals():
+                recipients, refused = self._transmit(mail)
+        except (
+            smtplib.SMTPRecipientsRefused,
+            smtplib.SMTPResponseException,
+            smtplib.SMTPServerDisconnected,
+        ) as error:
+            cause = describe_error(error).cause
+            if cause is Cause.CONNECTION:
+                self._abort()
+            if not self._should_split(error, cause):
                 raise
             recipients = refused = self._envelopes[0]
-        except smtplib.SMTPResponseException:
-            raise
         except BaseException:  # This includes the handler's time limit.
             self._abort()
             raise
         accepted = [recipient for recipient in recipients if recipient not in refused]
         return Receipt(accepted, [replace(mail, only=[recipient]) for recipient in refused])
 
+    def _should_split(self, error: Exception, cause: Cause) -> bool:
+        """Returns whether each recipient of the failed mail should be tried in a mail of its own."""
+        if len(self._envelopes) != 1 or len(self._envelopes[0]) == 1:
+            return False
+        if cause is Cause.CONNECTION:  # A server may end the session because of the recipients that it has refused.
+            return self._refusal_count > 0
+        return isinstance(error, smtplib.SMTPRecipientsRefused) and cause not in _SHARED_CAUSES
+
+    @contextmanager
+    def _limit_refusals(self) -> Iterator[None]:
+        """Counts the recipients that the server refuses in the block. After ``MAX_REFUSALS_PER_MAIL``, the remaining
+        ones are deferred without asking the server, so that the accepted ones get the mail."""
+        client: Any = self._client
+        if client is None:
+            yield
+            return
+        original_rcpt = client.rcpt
+
+        def rcpt(*args: Any, **kwargs: Any) -> tuple[int, bytes]:
+            if self._refusal_count >= MAX_REFUSALS_PER_MAIL:
+                return 452, b"4.5.3 Too many recipients were refused, so this one was not tried"
+            code, text = original_rcpt(*args, **kwargs)
+            if code >= 400 and code != 421:  # 421 is about the session.
+                self._refusal_count += 1
+            return code, text
+
+        client.rcpt = rcpt
+        try:
+            yield
+        finally:
+            del client.rcpt
+
+    def _begin_transaction(self, recipients: list[str]) -> None:
+        self._envelopes.append(recipients)
+        self._refusal_count = 0
+        self._transaction_count += 1
+
     def _transmit(self, mail: Mail) -> tuple[list[str], list[str]]:
         """Returns all recipients of the envelope, and the refused ones."""
         sender, recipients, content = _render(mail)
         recipients = mail.only or recipients
-        self._envelopes.append(recipients)
+        self._begin_transaction(recipients)
         refused = self._backend.connection.sendmail(sender, recipients, mail.whole or content)
         return recipients, list(refused)
 
@@ -194,7 +262,7 @@ class CustomSmtpConnection(SmtpConnection):
             recipients = [parseaddr(mailbox)[1] for mailbox in mailboxes]
             # A backend that redirects mails may have none of them.
             recipients = [recipient for recipient in recipients if recipient in only] or recipients
-            self._envelopes.append(recipients)
+            self._begin_transaction(recipients)
             refusals = original_sendmail(from_addr, recipients, *args, **kwargs)
             refused.extend(refusals)
             return refusals
@@ -211,3 +279,28 @@ def _render(mail: Mail) -> tuple[str, list[str], bytes]:
         return render_for_smtp(QueuedMessage(mail))
     except _MALFORMED as error:
         raise Bury(f"the mail is malformed: {error}") from error
+
+
+def _separate_malformed_addresses(mail: Mail) -> list[Mail]:
+    """Returns a copy of the mail without its malformed recipients, and a copy for each of those. Returns nothing
+    unless the mail has recipients of both kinds."""
+    recipients = dict.fromkeys([*mail.to, *mail.cc, *mail.bcc])
+    if mail.only or len(recipients) == 1:
+        return []
+    malformed = [recipient for recipient in recipients if _is_malformed(recipient)]
+    if not malformed or len(malformed) == len(recipients):
+        return []
+
+    def well_formed(field: list[str]) -> list[str]:
+        return [recipient for recipient in field if recipient not in malformed]
+
+    for_the_others = replace(mail, to=well_formed(mail.to), cc=well_formed(mail.cc), bcc=well_formed(mail.bcc))
+    return [for_the_others, *(replace(mail, to=[recipient], cc=[], bcc=[]) for recipient in malformed)]
+
+
+def _is_malformed(recipient: str) -> bool:
+    try:
+        render_for_smtp(EmailMessage(from_email="sender@example.com", to=[recipient]))
+    except Exception:  # noqa: BLE001 - Python's parser raises errors of many classes, such as AttributeError.
+        return True
+    return False
