@@ -4,11 +4,12 @@ import inspect
 import logging
 import re
 import sys
+import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from email.message import Message
 from email.utils import formatdate
-from functools import cache, partial
+from functools import cache
 from traceback import walk_stack
 from typing import Any
 
@@ -19,12 +20,12 @@ from django.core.mail.backends.base import BaseEmailBackend
 from django.db import DatabaseError
 from django.utils.module_loading import import_string
 
-from postroom import queue_json_publish_many
+from postroom import current_events, queue_json_publish, queue_json_publish_many
 from postroom.django import toolkit
 from postroom.errors import PostroomError
 
 from .attributes import extra_attributes, pack, strip_type_tags
-from .mailings import MAX_SINGLE_MAILS, count_sent
+from .mailings import is_mailing
 from .queues import Mail, OutgoingAttachment, bulk_emails, emails
 from .sending import SMTP, backend_class, has_mailers, is_plain_smtp, mailer_alias
 from .smtp import address_of, render_for_smtp
@@ -35,6 +36,7 @@ MAX_INLINE_BYTES = emails.max_bytes - 1000  # with a safety margin
 BULK_THRESHOLD = 10
 """If more mails than this are sent together, they go to the bulk queue."""
 
+_REPORT_ID_PREFIX = "report-"  # A log record has only the id of the event that it is about.
 _LINE_BREAK = re.compile(r"[\n\r\v\f\x1c-\x1e]")  # Python's headers begin a new line after each of these
 _MIME_ATTRIBUTES = ("content_subtype", "mixed_subtype", "alternative_subtype", "encoding")
 _NON_RENDERING_METHODS = ("attach", "attach_alternative", "attach_file", "body_contains", "get_connection", "send")
@@ -44,7 +46,8 @@ class EmailBackend(BaseEmailBackend):
     """An email backend that publishes each mail as an event, which a worker sends.
 
     Inside a transaction, the events are part of it. The exceptions are ``fail_silently`` and mails from a logging
-    handler, because error reports must arrive even after a rollback.
+    handler, because error reports must arrive even after a rollback. A logging handler's mail about one of
+    those reports is discarded, because it would fail in the same way, without end.
 
     ``mailer`` is the alias in Django's ``MAILERS`` that the worker sends with."""
 
@@ -56,11 +59,16 @@ class EmailBackend(BaseEmailBackend):
     def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
         """Publishes the messages that have recipients, and returns their number. Raises PostroomError if they cannot
         be published, unless ``fail_silently`` is set. Raises Django's error if a header contains a line break."""
+        record = _record_being_logged()
+        is_report = record is not None
+        if record is not None and _is_about_a_report(record):
+            return 0
         mails = [_to_payload(message, self._mailer) for message in email_messages if message.recipients()]
-        is_single = count_sent(len(mails)) <= MAX_SINGLE_MAILS
+        is_single = not is_mailing(len(mails), is_report=is_report)
         for mail in mails:
             mail.is_single = is_single
-        silently = self.fail_silently or _in_logging_handler()
+            mail.is_report = is_report
+        silently = self.fail_silently or is_report
         try:
             publish(mails, outbox=not silently)
         except (PostroomError, DatabaseError):
@@ -83,24 +91,47 @@ def has_several_mailers() -> bool:
     return has_mailers() and len(set(map(mailer_alias, target_mailers()))) > 1
 
 
-def _in_logging_handler() -> bool:
-    """Returns whether the caller is a logging handler, such as Django's for ``ADMINS``. With ``MAILERS``, such a
-    handler cannot pass ``fail_silently``."""
-    return any(frame.f_code is logging.Handler.handle.__code__ for frame, _ in walk_stack(sys._getframe()))
+def _record_being_logged() -> logging.LogRecord | None:
+    """Returns the record if the caller is a logging handler, such as Django's for ``ADMINS``. With ``MAILERS``, such
+    a handler cannot pass ``fail_silently``."""
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "handle" and isinstance(frame.f_locals.get("self"), logging.Handler):
+            record: logging.LogRecord | None = frame.f_locals.get("record")
+            return record
+    return None
+
+
+def _is_about_a_report(record: logging.LogRecord) -> bool:
+    """Returns whether the record names the event of a report, or is logged while a worker sends a report."""
+    subjects = [(event.queue, event.id) for event in current_events()]
+    subjects.append((getattr(record, "queue", ""), getattr(record, "event", "")))
+    return any(
+        queue in (emails.name, bulk_emails.name) and str(event_id).startswith(_REPORT_ID_PREFIX)
+        for queue, event_id in subjects
+    )
 
 
 def publish(mails: list[Mail], outbox: bool = True) -> None:
-    """Publishes mails that share their mailer and ``is_single``, in one batch. If one is too large for an event, it
-    is stored in the database, and the batch is then part of the transaction regardless of ``outbox``."""
+    """Publishes mails that share their mailer, ``is_single`` and ``is_report``. If one is too large for an event, it
+    is stored in the database, and all are then part of the transaction regardless of ``outbox``."""
     if not mails:
         return
     queue = bulk_emails if len(mails) > BULK_THRESHOLD else emails
     # The list of problems follows the outages of each name separately.
     name = mailer_alias(mails[0].mailer) if has_several_mailers() else None
-    publish_all = partial(queue_json_publish_many, queue, urgent=mails[0].is_single, name=name)
+    urgent, is_report = mails[0].is_single, mails[0].is_report
+
+    def publish_all(outbox: bool) -> None:
+        if not is_report:
+            queue_json_publish_many(queue, mails, urgent=urgent, name=name, outbox=outbox)
+            return
+        for mail in mails:
+            event_id = _REPORT_ID_PREFIX + uuid.uuid4().hex
+            queue_json_publish(queue, mail, urgent=urgent, name=name, outbox=outbox, event_id=event_id)
+
     sizes = [len(msgspec.json.encode(mail)) for mail in mails]
     if all(size <= MAX_INLINE_BYTES for size in sizes):
-        publish_all(mails, outbox=outbox)
+        publish_all(outbox)
         return
     from .models import StoredMail  # imported late: Django imports this package before models can be loaded
 
@@ -112,7 +143,7 @@ def publish(mails: list[Mail], outbox: bool = True) -> None:
                 stored = StoredMail.objects.create(content=msgspec.json.encode(mail), recipient=recipient)
                 # The event keeps just enough for a person to recognize it as a dead letter.
                 mails[number] = Mail(mail.message_id, subject=mail.subject[:200], to=to[:10], stored=stored.pk)
-        publish_all(mails)
+        publish_all(outbox=True)
 
 
 def _to_payload(message: EmailMessage, mailer: str) -> Mail:

@@ -26,6 +26,7 @@ class Mail:
     ``options``. ``whole`` is the rendered message, if its class builds it in its own way. ``only``, if not empty,
     restricts delivery to these recipients. ``mailer`` is the alias to send with, or "" for the default.
     ``is_single`` says that the mail is not part of a mailing, so it gets the next free connection.
+    ``is_report`` says that a logging handler has sent it.
 
     If the mail is too large for an event, ``stored`` is the primary key of the ``StoredMail`` that holds it. The
     event then has only the subject and the first recipients, so that a dead letter can be recognized."""
@@ -49,6 +50,7 @@ class Mail:
     typed: dict[str, Any] = field(default_factory=dict)
     mailer: str = ""
     is_single: bool = False
+    is_report: bool = False
 
 
 # Retries last five days, as those of mail servers do (RFC 5321, section 4.5.4.1). The backoff grows to an hour, and

@@ -6,6 +6,7 @@ import random
 import re
 import socket
 import time
+from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -134,6 +135,34 @@ def test_many_mails_take_one_session(server: MailServer, postroom: Any) -> None:
     assert server.sessions == 1
 
 
+class StrictServer(MailServer):
+    """Counts what Exim limits: the mails of each session, and NOOP."""
+
+    def __init__(self):
+        super().__init__()
+        self.mails_by_session = Counter()
+        self.noops = 0
+
+    async def handle_DATA(self, server, session, envelope):  # noqa: N802
+        self.mails_by_session[session] += 1
+        return await super().handle_DATA(server, session, envelope)
+
+    async def handle_NOOP(self, *arguments):  # noqa: N802
+        self.noops += 1
+        return "250 OK"
+
+
+@pytest.mark.parametrize("backend", [SMTP, f"{__name__}.OverridingBackend"])
+def test_a_session_keeps_to_the_defaults_of_exim(postroom, settings, backend):
+    settings.EMAIL_QUEUE_BACKEND = backend
+    with StrictServer() as server:
+        settings.EMAIL_PORT = server.port
+        send_in_a_loop(25)
+        assert postroom.drain().done == 25
+    assert list(server.mails_by_session.values()) == [10, 10, 5]
+    assert server.noops == 0
+
+
 def test_mails_that_are_sent_together_delay_no_single_mail(postroom: Any) -> None:
     def invite(number: int) -> None:
         mail.get_connection().send_messages([EmailMessage("Hi", to=[f"{n}@example.com"]) for n in range(number)])
@@ -242,6 +271,67 @@ def test_a_refused_recipient_does_not_affect_the_others(
     assert [received.recipients for received in server.received] == [["ada@example.com"], ["busy@example.com"]]
     assert dict(told)["gone@example.com"] == "the mail server refused it: 550 unknown"
     assert len(told) == 3
+
+
+@pytest.mark.parametrize("backend", [SMTP, f"{__name__}.OverridingBackend"])
+@pytest.mark.parametrize("field", ["to", "bcc"])
+@pytest.mark.parametrize("typo", ["bob@example..com", "bob@", "Bob <bob@example..com>"])
+def test_a_malformed_address_costs_the_others_nothing(server, postroom, settings, told, backend, field, typo):
+    settings.EMAIL_QUEUE_BACKEND = backend
+    EmailMessage("Minutes", **{field: ["ada@example.com", typo, "eve@example.com"]}).send()
+    drained = postroom.drain(raises=False)
+    assert (drained.failed, drained.buried) == (0, 1)
+    assert [received.recipients for received in server.received] == [["ada@example.com", "eve@example.com"]]
+    assert told[:2] == [("ada@example.com", "sent"), ("eve@example.com", "sent")]
+    assert ["malformed" in reason for _, reason in told[2:]] == [True]
+
+
+def test_a_malformed_address_costs_the_others_nothing_with_an_api(postmark, postroom, told):
+    mail.send_mail("Hi", "", None, ["ada@example.com", "bob.example.com@"])
+    assert postroom.drain(raises=False).buried == 1
+    assert postmark.requests == 1
+    assert [reason == "sent" for _, reason in told] == [True, False]
+
+
+@pytest.mark.parametrize("backend", [SMTP, f"{__name__}.OverridingBackend"])
+@pytest.mark.parametrize("ending", ["421 4.7.0 Error: too many errors", CUT])
+@pytest.mark.parametrize("last", [[], ["eve@example.com"]], ids=["at DATA", "at RCPT"])
+def test_a_session_that_ends_after_refusals_loses_no_recipient(server, postroom, settings, backend, ending, last):
+    settings.EMAIL_QUEUE_BACKEND = backend
+
+    def fault(stage, envelope):
+        if getattr(envelope, "errors", 0) == 2:
+            return ending
+        if stage == "RCPT" and envelope.rcpt_tos[-1].startswith("gone"):
+            envelope.errors = getattr(envelope, "errors", 0) + 1
+            return "550 5.1.1 unknown"
+        return ""
+
+    server.fault = fault
+    mail.send_mail("Hi", "", None, ["ada@example.com", "gone1@example.com", "gone2@example.com", *last])
+    drained = postroom.drain(raises=False)
+    assert (drained.failed, drained.buried) == (0, 2)
+    assert [received.recipients for received in server.received] == [[to] for to in ("ada@example.com", *last)]
+
+
+@pytest.mark.slow
+def test_postfix_delivers_to_the_known_half_of_a_list(server, postroom, settings, told):
+    known = [f"known{number}@example.com" for number in range(25)]
+    unknown = [f"gone{number}@example.org" for number in range(25)]
+    (port,) = free_ports(1)
+    options = (
+        f"relayhost = [127.0.0.1]:{server.port}\n"
+        "smtpd_recipient_restrictions = check_recipient_access inline:{ {example.org = 550 5.1.1 User unknown} }\n"
+    )
+    with postfix(port, options) as log:
+        settings.EMAIL_PORT = port
+        EmailMessage("Minutes", bcc=[to for pair in zip(known, unknown, strict=True) for to in pair]).send()
+        drained = postroom.drain(raises=False)
+        assert (drained.failed, drained.buried) == (0, 25)
+        eventually(lambda: sum(len(each.recipients) for each in server.received) >= 25, log.read_text)
+        assert "too many errors" not in log.read_text()
+    assert sorted(to for each in server.received for to in each.recipients) == sorted(known)
+    assert sorted(to for to, reason in told if reason != "sent") == sorted(unknown)
 
 
 def test_a_server_that_wants_a_login_refuses_no_mail(
@@ -541,6 +631,60 @@ def test_a_loop_becomes_a_mailing_until_its_request_or_job_ends(postroom, settin
 @job
 def mailing_job(count: int) -> None:
     send_in_a_loop(count)
+
+
+@job
+def newsletter_job() -> None:
+    mail.send_mail("News", "", None, ["ada@example.com"])
+
+
+@job
+def password_job() -> None:
+    mail.send_mail("Password", "", None, ["ada@example.com"])
+
+
+@pytest.fixture
+def single_subjects(postroom, settings, monkeypatch):
+    """Runs the jobs, and returns the subjects of all single mails. Earlier tests' mails do not count."""
+    settings.EMAIL_QUEUE_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
+    monkeypatch.setattr(mailings, "_tallies", type(mailings._tallies)())
+
+    def drain():
+        postroom.drain()
+        return [event.subject for event in postroom.published(emails) if event.is_single]
+
+    return drain
+
+
+def enqueue_earlier(job, seconds):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time", lambda now=time.time: now() - seconds)
+        job.enqueue()
+
+
+@pytest.mark.parametrize("interval", [0, 3600], ids=["together", "long ago"])
+def test_a_job_for_each_recipient_is_a_mailing(single_subjects, interval):
+    for number in range(12, 0, -1):
+        enqueue_earlier(newsletter_job, number * interval)
+    password_job.enqueue()
+    assert sorted(single_subjects()) == ["News"] * 3 + ["Password"]
+
+
+def test_jobs_that_are_enqueued_now_and_then_send_single_mails(single_subjects):
+    for seconds in range(30, 0, -3):
+        enqueue_earlier(password_job, seconds)
+    assert single_subjects() == ["Password"] * 10
+
+
+def test_a_flood_of_error_reports_is_a_mailing(single_subjects, settings, client):
+    settings.ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
+    logger = logging.Logger("shop")
+    logger.addHandler(AdminEmailHandler())
+    for _ in range(8):
+        client.get("/unsubscribe/")  # Each error has its own request.
+        logger.error("no money")
+    mail.send_mail("Password", "", None, ["ada@example.com"])
+    assert single_subjects() == ["[Django] ERROR: no money"] * 3 + ["Password"]
 
 
 def test_a_message_with_its_own_message_method_keeps_its_content(postroom: Any, settings: Any) -> None:
