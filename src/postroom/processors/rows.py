@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, TypeVar
 
-from django.db.models import BinaryField, Model, QuerySet
+from django.db import connections, router
+from django.db.models import BinaryField, F, Model, QuerySet
 
 from postroom.django.toolkit import Value, on_primary
 
@@ -19,6 +20,14 @@ def lock(model: type[M], rows: Iterable[M]) -> list[M]:
     model._default_manager.bulk_create(ordered, ignore_conflicts=True)
     stored = model._default_manager.select_for_update().filter(pk__in=[row.pk for row in ordered])
     return list(stored.order_by("pk"))
+
+
+def lock_sqlite(model: type[Model]) -> None:
+    """Takes the write lock until the transaction ends, if the model is stored in SQLite. Call it before the first
+    read: SQLite ignores ``select_for_update``, and a transaction that has read cannot wait for the lock."""
+    if connections[router.db_for_write(model)].vendor == "sqlite":
+        key = model._meta.pk.attname
+        model._base_manager.filter(pk__isnull=True).update(**{key: F(key)})  # It changes no row.
 
 
 def erase_rows(model: type[M], column: str, value: Value, delete: bool) -> int:

@@ -31,6 +31,13 @@ class Target:
     key: int | UUID | None
     user: int | UUID | None
 
+    @property
+    def order_key(self) -> str:
+        """The key of ``order_by``, which all addresses of one object share. A bounce address has its user's."""
+        if not self.model:
+            return f"bounce {self.user}"
+        return f"{self.model} {self.key}"
+
 
 def address_for(target: Model, user: Any = None) -> str:
     """Returns the address for mails about ``target``, such as "2f9k…@reply.example.com". The same arguments always

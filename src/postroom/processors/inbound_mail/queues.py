@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 from postroom import Queue
 
+from . import addresses
+
 
 @dataclass
 class UnparsedMail:
@@ -17,4 +19,13 @@ class UnparsedMail:
 MAX_BYTES = 14 * 2**20
 """The maximum size of an event. It fits a mail of ``accept.LARGEST`` bytes as base64 in JSON."""
 
-inbound_mails = Queue("inbound_mail", UnparsedMail, max_bytes=MAX_BYTES)
+
+def _object_of(event: UnparsedMail) -> str:
+    """Returns the key of the object that the mail is about. Mails to invalid addresses share one key."""
+    target = addresses.read(event.recipient)
+    if target is None:
+        return "unknown"
+    return target.order_key
+
+
+inbound_mails = Queue("inbound_mail", UnparsedMail, max_bytes=MAX_BYTES, order_by=_object_of)

@@ -10,12 +10,14 @@ from django.apps import apps
 from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.cache import cache
-from django.db import router, transaction
+from django.db import connections, router, transaction
+from django.db.models import Model
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from postroom import Bury, Drop, Queue, assign_queue, current_event, queue_json_publish
 from postroom.django.toolkit import atomic_for, on_primary, postroom_database
+from postroom.processors.rows import lock_sqlite
 from postroom.processors.users import email_of
 
 from . import addresses
@@ -39,7 +41,16 @@ class ParsedMail:
     mail: ReceivedMail
 
 
-parsed_mails = Queue("inbound_mail_parsed", ParsedMail, max_bytes=MAX_BYTES + 2**20)  # it contains the text twice
+def _object_of(event: ParsedMail) -> str:
+    return event.target.order_key
+
+
+parsed_mails = Queue(
+    "inbound_mail_parsed",
+    ParsedMail,
+    max_bytes=MAX_BYTES + 2**20,  # it contains the text twice
+    order_by=_object_of,
+)
 
 
 @assign_queue(inbound_mails, timeout=60)
@@ -79,24 +90,39 @@ def _count_reply(recipient: str) -> int:
     return number
 
 
-@assign_queue(parsed_mails, timeout=60, once=True, using=postroom_database())
+@assign_queue(parsed_mails, timeout=60, max_concurrency=8, once=True, using=postroom_database())
 def receive(event: ParsedMail) -> None:
     """Calls the function that INBOUND_MAIL names for the target's model, with the object and the mail. Drops the mail
     if the object no longer exists."""
     target = event.target
     mail = event.mail
     model = apps.get_model(target.model)
-    row = on_primary(model._default_manager).filter(pk=target.key).first()
-    if row is None:
-        raise Drop(f"{target.model} {target.key} is gone")
-    mail.user = _find_user(target)
     with atomic_for(model):
+        _lock_row(model, target.key)
+        row = on_primary(model._default_manager).filter(pk=target.key).first()
+        if row is None:
+            raise Drop(f"{target.model} {target.key} is gone")
+        mail.user = _find_user(target)
         import_string(addresses.receivers()[model._meta.label])(row, mail)
         if transaction.get_rollback(router.db_for_write(model)):  # Otherwise the mail would count as received.
             raise transaction.TransactionManagementError(
                 f"the mail about {target.model} {target.key} is rolled back: the function in INBOUND_MAIL caught a "
                 "database error, or called set_rollback(True). Put what may fail into an atomic() of its own"
             )
+
+
+def _lock_row(model: type[Model], key: Any) -> None:
+    """Locks an object until the transaction ends. The queue's order does not cover the application's own writes,
+    nor events that were published without a key.
+
+    It avoids the default manager, whose joins or aggregates may not allow a lock."""
+    database = connections[router.db_for_write(model)]
+    if on_primary(model._default_manager).db != database.alias:
+        return  # The manager has chosen a database that is outside the transaction.
+    lock_sqlite(model)
+    # With no_key, others can still insert rows that refer to the object.
+    rows = model._base_manager.select_for_update(no_key=database.features.has_select_for_no_key_update)
+    list(rows.filter(pk=key).order_by().values_list("pk"))
 
 
 def _find_user(target: addresses.Target) -> Any:
