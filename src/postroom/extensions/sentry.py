@@ -204,15 +204,24 @@ def _report_scope(sdk: Any, queue: str, message: Message) -> Iterator[Any]:
         scope.set_tag("event", message.id)
         if name := h.name_of(message.headers):
             scope.set_tag("job", name)
+        parent_queue, _ = h.parent_of(message.headers)
+        if parent_queue:
+            scope.set_tag("parent_queue", parent_queue)
         yield scope
 
 
 def _tag_with_job(report: Any, hint: Any) -> Any:
-    """Names the running job in a report that others send. For example, Django logs the failure of a task, and the
-    SDK then drops our own report as a duplicate."""
+    """Names the running job, and the queue of the job that has enqueued it, in a report that others send. For
+    example, Django logs the failure of a task, and the SDK then drops our own report as a duplicate."""
     attempt = running.get()
-    if attempt is not None and attempt.event_name:
+    if attempt is None:
+        return report
+    if attempt.event_name:
         report.setdefault("tags", {}).setdefault("job", attempt.event_name)
+    if len(attempt.messages) == 1:
+        parent_queue, _ = h.parent_of(attempt.messages[0].headers)
+        if parent_queue:
+            report.setdefault("tags", {}).setdefault("parent_queue", parent_queue)
     return report
 
 

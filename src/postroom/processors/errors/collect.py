@@ -15,7 +15,7 @@ from postroom.processors.publisher import BackgroundPublisher
 
 from .kinds import kind_of
 from .old_data import legacy_kind_of
-from .queues import ErrorOccurrences, Report, browser_errors, errors
+from .queues import ErrorOccurrences, Report, browser_errors, error_news, errors
 from .report import MAX_PUBLIC_CHARACTERS, report_of
 from .sentry_event import tags_of
 
@@ -27,6 +27,15 @@ def publish_errors() -> None:
     """Publishes the collected errors immediately. It is meant for tests: see ``BackgroundPublisher.publish``."""
     _site.publish()
     _public.publish()
+
+
+def _is_caused_by_report(event: dict[str, Any]) -> bool:
+    """Returns whether an error occurred in one of this app's handlers, or in a job that a notification has enqueued,
+    such as its mail. Reporting it could loop forever."""
+    tags = tags_of(event)
+    if tags.get("parent_queue") == error_news.name:
+        return True
+    return tags.get("queue") in (errors.name, browser_errors.name, error_news.name)
 
 
 class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
@@ -48,8 +57,8 @@ class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
     def add(self, event: dict[str, Any]) -> bool:
         """Counts an event from a Sentry SDK. Returns False if there are too many kinds already; the event is then
         counted as lost."""
-        if tags_of(event).get("queue") in (errors.name, browser_errors.name):
-            return True  # reporting a failure of the error handlers themselves would loop forever
+        if _is_caused_by_report(event):
+            return True
         kind = kind_of(event)
         key = kind, str(event.get("release"))[:100]  # a report truncates its release to the same length
         if not self._count(key, 1):

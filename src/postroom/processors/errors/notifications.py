@@ -8,19 +8,23 @@ New errors sent with the public key have separate mails and intervals, so forged
 import time
 
 from django.conf import settings
-from django.core.mail import send_mail
+from django.core import mail as django_mail
+from django.core.mail.backends import smtp
 from django.db.models import F
 
 from postroom import queue_json_publish
-from postroom.django.toolkit import safe
+from postroom.django.toolkit import atomic_for, safe
+from postroom.processors.rows import lock_sqlite
 
 from .models import ErrorKind, ErrorMail
-from .queues import About, NotificationRequest, error_news
+from .queues import About, NotificationMail, NotificationRequest, error_news
 from .signals import errors_reported
 
 MAIL_INTERVAL = 600.0
 DIGEST_DELAY = 86400.0
 MAX_ERRORS_PER_MAIL = 20
+SMTP_TIMEOUT = 60.0
+"""Seconds that an SMTP server may take to reply, unless Django's settings give a timeout."""
 
 
 def schedule_mail(about: About) -> None:
@@ -36,24 +40,45 @@ def schedule_mail(about: About) -> None:
     queue_json_publish(error_news, NotificationRequest(about), delay=mail.planned - now)
 
 
-def send_mails(about: About) -> None:
-    """Sends the signal and one mail for the pending errors of a category, and marks them as notified. It must run in
-    a transaction."""
-    pending = ErrorKind.objects.select_for_update().order_by("kind")
+def announce(about: About) -> None:
+    """Marks the pending errors of a category as notified, publishes their mail, and sends the signal.
+
+    The signal follows the commit, so its receivers hold no lock, and no retry sends it again."""
     digest = about == "digest"
-    if digest:
+    with atomic_for(ErrorKind):
+        errors = _lock_pending(about)
+        if not errors:
+            return
+        ErrorKind.objects.filter(pk__in=[error.pk for error in errors]).update(news="", told=F("count"))
+        if _recipients():
+            mail = NotificationMail(_subject(errors, digest=digest), _body(errors))
+            queue_json_publish(error_news, NotificationRequest(about, mail))
+    errors_reported.send_robust(None, errors=errors, digest=digest)
+
+
+def send_mail(mail: NotificationMail) -> None:
+    """Sends the mail with the project's default backend. Raises what that raises."""
+    # ``mailers`` is new in Django 6.1.
+    backend = django_mail.mailers.default if hasattr(django_mail, "mailers") else django_mail.get_connection()
+    if isinstance(backend, smtp.EmailBackend) and backend.timeout is None:
+        backend.timeout = SMTP_TIMEOUT  # Otherwise only the kill of the process would end the wait.
+    backend.send_messages([django_mail.EmailMultiAlternatives(mail.subject, mail.body, to=_recipients())])
+
+
+def _recipients() -> list[str]:
+    return getattr(settings, "ERRORS_MAIL_TO", [])
+
+
+def _lock_pending(about: About) -> list[ErrorKind]:
+    """Locks and returns the errors of a category that await a notification, the most important first."""
+    lock_sqlite(ErrorKind)
+    pending = ErrorKind.objects.select_for_update().order_by("kind")
+    if about == "digest":
         pending = pending.filter(resolved=None, news="", count__gt=F("told"))
     else:
         pending = pending.filter(public=about == "public").exclude(news="")
     # The site's own errors come first, so that forged ones cannot push them out of a digest.
-    errors = sorted(pending, key=lambda error: (error.public, error.told - error.count))
-    if not errors:
-        return
-    errors_reported.send_robust(None, errors=errors, digest=digest)
-    recipients = getattr(settings, "ERRORS_MAIL_TO", [])
-    if recipients:
-        send_mail(_subject(errors, digest=digest), _body(errors), None, recipients)
-    ErrorKind.objects.filter(pk__in=[error.pk for error in errors]).update(news="", told=F("count"))
+    return sorted(pending, key=lambda error: (error.public, error.told - error.count))
 
 
 def _subject(errors: list[ErrorKind], digest: bool) -> str:

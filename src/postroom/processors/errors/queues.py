@@ -78,14 +78,25 @@ errors."""
 
 
 @dataclass(frozen=True)
+class NotificationMail:
+    """A mail to ``ERRORS_MAIL_TO``."""
+
+    subject: str
+    body: str
+
+
+@dataclass(frozen=True)
 class NotificationRequest:
-    """A request to send the notification of one category."""
+    """A request to announce the pending errors of one category. With ``mail``, it is a request to send the mail
+    about errors that are announced already."""
 
     about: About
+    mail: NotificationMail | None = None
 
 
 browser_errors = Queue("browser_errors", ErrorOccurrences)
 """The queue of errors sent with the public key. Its handler applies source maps, and republishes them to
 ``errors``."""
 errors = Queue("errors", ErrorOccurrences)
-error_news = Queue("error_news", NotificationRequest)
+error_news = Queue("error_news", NotificationRequest, version=2, upgrade=lambda data, version: data)
+"""The queue of notifications. Version 2 adds ``mail``, which a worker of version 1 would discard."""

@@ -1,5 +1,6 @@
 """The signal that announces errors, for example to post them in a chat channel. A worker sends it, so connect
-receivers in a module ``workers.py``. An exception in a receiver is logged, and does not prevent the mail."""
+receivers in a module ``workers.py``. An exception in a receiver is logged, and does not prevent the mail.
+Receivers run outside a transaction."""
 
 from django.dispatch import Signal
 

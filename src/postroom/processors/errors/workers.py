@@ -13,7 +13,7 @@ from postroom.processors.rows import lock
 
 from .kinds import innermost
 from .models import ErrorKind, ErrorSample
-from .notifications import schedule_mail, send_mails
+from .notifications import SMTP_TIMEOUT, announce, schedule_mail, send_mail
 from .old_data import is_same_error
 from .queues import About, ErrorOccurrences, NotificationRequest, Report, browser_errors, error_news, errors
 from .sentry_event import INFO_LEVELS
@@ -32,11 +32,16 @@ from source maps, so untrusted clients can store 45 MB."""
 MAX_RELEASES = 20
 
 
-@assign_queue(error_news, once=True, using=postroom_database(), timeout=60)
+@assign_queue(error_news, concurrency=8, timeout=2 * SMTP_TIMEOUT)
 def send_news(event: NotificationRequest) -> None:
-    """Sends a notification that has become due."""
-    with atomic_for(ErrorKind):
-        send_mails(event.about)
+    """Announces the errors that have become due, or sends their mail.
+
+    Several events run at once, so that mails that wait for a silent server delay no other error. There is no
+    ``once=True``, because its transaction would lock SQLite while a mail is sent."""
+    if event.mail is None:
+        announce(event.about)
+    else:
+        send_mail(event.mail)
 
 
 @assign_queue(browser_errors, timeout=60)

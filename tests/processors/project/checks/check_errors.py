@@ -24,6 +24,7 @@ import pytest
 import sentry_sdk
 from django.contrib.auth.models import User
 from django.core import mail
+from django.core.mail.backends import locmem
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test import Client, RequestFactory
@@ -202,7 +203,8 @@ def test_messages_that_are_no_errors_are_shown_but_not_mailed(level: Any, keep: 
     for _ in range(2):
         collect.collect({"level": level, "message": "the job begins"})
         (message,) = keep()
-    notifications.send_mails("digest")
+    notifications.announce("digest")
+    keep()
     assert mail.outbox == []
     shown = "info" if level == 20 else level
     assert f"<p>{shown}</p>" in staff.get("/errors/").content.decode()
@@ -689,16 +691,19 @@ def test_further_news_waits_for_the_next_mail(keep: Keep) -> None:
         keep()
     assert len(mail.outbox) == 2, "one at once, and one after the pause"
     assert 590 < ErrorMail.objects.get(about="site").planned - time.time() <= 600
-    notifications.send_mails("site")
+    notifications.announce("site")
+    keep()
     assert subjects()[2:] == ["3 new errors"]
-    notifications.send_mails("site")
+    notifications.announce("site")
+    keep()
     assert len(mail.outbox) == 3
 
 
 def test_known_errors_are_in_the_digest(keep: Keep) -> None:
     collect.collect(event())
     keep()
-    notifications.send_mails("digest")
+    notifications.announce("digest")
+    keep()
     assert len(mail.outbox) == 1
     collect.collect(event())
     keep()
@@ -735,6 +740,31 @@ def test_the_application_can_tell_people_too(keep: Keep, caplog: Any) -> None:
         errors_reported.disconnect(post_into_chat)
     assert calls == [("ZeroDivisionError: division by zero", False)]
     assert len(mail.outbox) == 1
+
+
+def test_the_chat_hears_of_an_error_once_while_its_mail_is_retried(postroom: Any, monkeypatch: Any) -> None:
+    failures = [ConnectionRefusedError("the mail server is down")] * 3
+    send_messages = locmem.EmailBackend.send_messages
+    posts = []
+
+    def send_at_last(backend: Any, messages: Any) -> int:
+        if failures:
+            raise failures.pop()
+        return send_messages(backend, messages)
+
+    def post_into_chat(errors: list[ErrorKind], **more: object) -> None:
+        posts.extend(error.news for error in errors)
+
+    monkeypatch.setattr(locmem.EmailBackend, "send_messages", send_at_last)
+    errors_reported.connect(post_into_chat)
+    try:
+        collect.collect(event())
+        publish_errors()
+        postroom.drain(raises=False)
+    finally:
+        errors_reported.disconnect(post_into_chat)
+    assert posts == ["new"]
+    assert subjects() == ["New error: ZeroDivisionError: division by zero"]
 
 
 def test_events_that_are_delivered_twice_are_counted_once(postroom: Any) -> None:
