@@ -20,10 +20,16 @@ _OPEN_QUOTE: Final = r"""(?<![^\s(\[{=])b?(?:'[^']*|"[^"]*|[“„«][^”“»]
 _LIST: Final = r"(?<=[\[{])…(?:, ?…)*(?:(?=[\]}])|[, …]*$)"
 _CLASS: Final = r"""(?ix)
     # An exception's class, perhaps with the status that a client for HTTP, SMTP or a database puts first.
-      [\w.]*(?:http|status|response|api|smtp)\w*:\ \(?\d{3}\b
+      [\w.]*(?:http|status|response|api|smtp)\w*:\ \(?\d{3}\b(?:\ [45]\.\d{1,3}\.\d{1,3}\b)?
     | [\w.]*(?:operational|integrity|programming|internal|database|data)error:\ \(\d{4},
     | [a-z_][\w.]*(?=:\ |$)
 """
+# The codes of an SMTP reply, or the address of a failed connection. Outside of a quoted text, they are no user's data.
+_ABOUT_THE_SERVER: Final = r"""(?x) ^[^'"“„«]*? (
+      (?<!\S)[45]\d\d\ [45]\.\d{1,3}\.\d{1,3}\b
+    | (?<=refused\ it:\ )[45]\d\d\b
+    | \[Errno\ -?\d+\]\ [A-Za-z ,]+:\ '[\w.:-]+:\d{1,5}'
+)"""
 
 
 @lru_cache(1000)
@@ -34,10 +40,18 @@ def signature(error: str, step: str = "") -> str:
     error = extract_exception(error, step)[:MAX_LENGTH]
     class_match = re.match(_CLASS, error)
     error_class = class_match[0] if class_match else ""
-    message = without_identifiers(error.removeprefix(error_class), "…")
+    message = _mask(error.removeprefix(error_class))
     message = re.sub(_OPEN_QUOTE, "…", message)
     message = re.sub(_LIST, "…", message)
     return prefix_with_step(step, error_class + message)
+
+
+def _mask(message: str) -> str:
+    match = re.match(_ABOUT_THE_SERVER, message)
+    if match is None:
+        return without_identifiers(message, "…")
+    before, after = message[: match.start(1)], message[match.end(1) :]
+    return without_identifiers(before, "…") + match[1] + without_identifiers(after, "…")
 
 
 def error_example(error: str, step: str = "") -> str:
