@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from testbed.smtp import MailServer
+from testbed.smtp import SILENT, MailServer
 from testbed.waiting import STARTUP_TIMEOUT, eventually
 from tests import forked
 from tests.django_projects.projects import ROOT, environment
@@ -22,10 +22,21 @@ EMAIL_BACKEND = "postroom.processors.email.EmailBackend"
 EMAIL_HOST, EMAIL_PORT, EMAIL_HOST_USER, EMAIL_HOST_PASSWORD = "127.0.0.1", {port}, "shop", "right"
 """
 WORKERS = """
-import time
+import logging
+from django.core.mail import send_mail
 from django.db import connection
 from django.dispatch import receiver
 from postroom.processors.email import mail_refused, mail_sent
+from postroom import job
+
+@job
+def invite(number: int) -> None:
+    send_mail("Invitation", "", None, [f"{number}@example.com"])
+    print("invited", flush=True)
+
+@receiver(mail_refused)
+def complain(recipient, **details):
+    logging.getLogger("shop").error("%s has bounced", recipient)
 
 receiving = set()
 
@@ -139,7 +150,8 @@ def test_a_mailing_reuses_its_connections_and_then_closes_them(site, command, se
     site.run(BULK.format(count))
     site.start(*command.split())
     site.wait_for(count)
-    assert site.server.most_connections == site.server.sessions == connections
+    assert site.server.most_connections == connections
+    assert site.server.sessions <= connections + count // 10, "a session has ten mails"
     eventually(lambda: site.server.open_connections == 0)
     assert " failed" not in site.stop()
 
@@ -175,6 +187,68 @@ def test_a_single_mail_overtakes_a_mailing(site, mailing, limit):
     eventually(lambda: any(mail.header("Subject") == "Reset" for mail in site.server.received))
     subjects = [mail.header("Subject") for mail in site.server.received]
     assert subjects.index("Reset") - before <= (40 if limit == "none" else 10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_single_mail_overtakes_a_job_for_each_recipient(site, workers):
+    site.server.seconds_per_mail = 0.5
+    site.configure("EMAIL_QUEUE_CONNECTIONS = 4")
+    site.run("from shop.workers import invite\nfor n in range(200): invite.enqueue(n)")
+    for _ in range(workers):
+        site.start()
+
+    def invited():
+        return sum("".join(worker.written()).count("invited") for worker in site.workers)
+
+    eventually(lambda: invited() == 200 and len(site.server.received) > 12, invited, STARTUP_TIMEOUT)
+    site.run(RESET)
+    before = len(site.server.received)
+    assert before < 150, "the mailing is almost over"
+    eventually(lambda: any(mail.header("Subject") == "Reset" for mail in site.server.received))
+    subjects = [mail.header("Subject") for mail in site.server.received]
+    assert subjects.index("Reset") - before <= 3 * 4 * workers
+
+
+@pytest.mark.slow
+def test_a_slow_mail_holds_up_no_other(site):
+    site.server.fault = lambda stage, mail: SILENT if mail.rcpt_tos == ["slow@example.com"] else ""
+    site.run(f"mail.send_mail('Hi', '', None, ['slow@example.com'])\n{LOOP.format(20)}")
+    site.start("worker", "--grace", "0")
+    site.wait_for(20)
+
+
+ADMINS_ON_THE_ROOT_LOGGER = """
+import django
+ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {
+        "admins": {"class": "django.utils.log.AdminEmailHandler", "level": "ERROR"},
+        "file": {"class": "logging.FileHandler", "filename": "errors.log", "level": "ERROR"},
+    },
+    "root": {"handlers": ["admins", "file"]},
+}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_refused_report_is_not_reported_by_mail(site, workers):
+    site.server.fault = lambda stage, mail: "550 5.1.1 unknown" if stage == "RCPT" else ""
+    site.configure(ADMINS_ON_THE_ROOT_LOGGER)
+    site.run(RESET)
+    for _ in range(workers):
+        site.start()
+    # The reset is reported twice: by the receiver, and as a dead letter. Both reports are refused.
+    log = site.folder / "errors.log"
+    eventually(lambda: log.read_text().count("is a dead letter") >= 3, log.read_text, STARTUP_TIMEOUT)
+    site.server.fault = lambda stage, mail: ""
+    site.run(RESET)
+    eventually(lambda: True in site.outcomes())
+    site.stop()
+    assert site.outcomes() == [False, False, False, True]
 
 
 @pytest.mark.slow
@@ -238,3 +312,16 @@ def test_a_mailer_that_waits_holds_up_no_other(site):
     assert site.server.received[0].at - sent_at < 10, "the pause lasts 27 s"
     assert len(site.server.refused_logins) == 4
     assert "its jobs for provider wait" in site.problems()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("workers", "stage"), [(1, "DATA"), (2, "RCPT")])
+def test_a_limit_in_unknown_words_is_charged_to_the_account(site, workers, stage):
+    refusal = "550 5.7.0 Kontingent aufgebraucht"
+    site.server.fault = lambda at, mail: refusal if at == stage and len(site.server.received) >= 5 else ""
+    site.run(BULK.format(60))
+    for _ in range(workers):
+        site.start()
+    eventually(lambda: refusal in site.problems(), timeout=STARTUP_TIMEOUT)
+    site.server.fault = lambda at, mail: ""
+    site.wait_for(60)

@@ -1,7 +1,8 @@
 """Decides which cause a failed mail is charged to. ``RULES`` is the whole decision.
 
 A wrong decision costs most as ``REFUSED``, which loses a mail and blames its recipient, and as ``ACCOUNT``, which
-holds up all mail. So a reply that leaves a doubt is ``DEFERRED``."""
+holds up all mail. No table knows every provider's words, so a final refusal that leaves a doubt is ``UNEXPLAINED``,
+and the module ``evidence`` decides it."""
 
 import re
 from dataclasses import dataclass
@@ -18,6 +19,10 @@ class Cause(Enum):
 
     REFUSED = "refused"
     """The recipient or the message is refused for good."""
+    UNEXPLAINED = "unexplained"
+    """The refusal is final, but does not show whether it concerns this mail or the account."""
+    POSTPONED = "postponed"
+    """Like ``UNEXPLAINED``, but the refusal is temporary or precedes the recipient, so it never blames one."""
     MAILBOX = "mailbox"
     """The recipient cannot get mail at present. The mail is retried with backoff, and its queue is healthy."""
     DEFERRED = "deferred"
@@ -74,7 +79,7 @@ class Rule:
 
 
 REFUSED, DEFERRED, ACCOUNT, CONNECTION = Cause.REFUSED, Cause.DEFERRED, Cause.ACCOUNT, Cause.CONNECTION
-MAILBOX, TOO_MANY_CONNECTIONS = Cause.MAILBOX, Cause.TOO_MANY_CONNECTIONS
+MAILBOX, TOO_MANY_CONNECTIONS, UNEXPLAINED = Cause.MAILBOX, Cause.TOO_MANY_CONNECTIONS, Cause.UNEXPLAINED
 
 RULES: Final = (
     # Too many connections. Postfix, Exim and SES say so in the greeting, and Microsoft 365 after DATA.
@@ -91,44 +96,34 @@ RULES: Final = (
     #
     # One From address, or one recipient of an account on trial. The provider's settings are at fault, so nobody is
     # refused, and the mail goes out when they are corrected. Other mail may pass, so it does not wait.
-    Rule(DEFERRED, Source.ENVELOPE_OR_DATA, words=r"exception:sendasdenied|to send as\b"),  # Microsoft 365
-    Rule(DEFERRED, Source.ENVELOPE_OR_DATA, "5.7.26"),  # The From domain fails SPF, DKIM or DMARC.
-    Rule(DEFERRED, Source.REPLY_TO_A_MAIL, words=r"sender (identity|signature)|not authorized to send from"),
+    Rule(DEFERRED, Source.ENVELOPE_OR_DATA, "5.7.26 5.7.60"),  # It fails DMARC, or belongs to another user.
+    Rule(DEFERRED, Source.REPLY_TO_A_MAIL, words=r"sender (identity|signature|address rejected|verif)|to send as\b"),
     Rule(
         DEFERRED,
         Source.REPLY_TO_A_MAIL,
-        words=r"(address|domain|sender) (is )?(not |un)verified|unconfigured sending domain",
+        words=r"(not |un|must be )verified|unconfigured sending domain|configuration set",
     ),
-    Rule(
-        DEFERRED, Source.REPLY_TO_A_MAIL, words=r"not authorized to perform|access denied: user|configuration set"
-    ),  # SES
-    Rule(
-        DEFERRED, Source.REPLY_TO_A_MAIL, words=r"for test purposes only|large batches|recipients per request"
-    ),  # Mailgun
+    Rule(DEFERRED, Source.REPLY_TO_A_MAIL, words=r"not authorized to (perform|send from)|access denied: user"),
+    Rule(DEFERRED, Source.REPLY_TO_A_MAIL, words=r"for test purposes only|large batches|recipients per request"),
+    Rule(DEFERRED, Source.ENVELOPE_OR_DATA, words=r"exception:sendasdenied"),  # Microsoft 365
     Rule(DEFERRED, Source.API, "422/400 422/401 422/412"),  # Postmark: an unconfirmed sender, a pending account
     Rule(DEFERRED, Source.ANYMAIL_STATUS, words=r"^(unsigned|invalid-sender)$"),  # Mandrill
     #
-    # The account: its quota or rate.
-    Rule(ACCOUNT, Source.SMTP, "5.4.5 5.1.90 5.7.232 5.7.233"),  # Gmail, then Microsoft 365
-    Rule(ACCOUNT, Source.REPLY, words=r"\b(daily|hourly|monthly|sending|relay|submission) (\w+ ){0,2}(limit|quota)"),
-    Rule(ACCOUNT, Source.REPLY, words=r"(sending|submission) rate|throttling failure|too much mail from"),
-    Rule(ACCOUNT, Source.REPLY, words=r"exceeded your (\w+ )?(limit|quota)|credits exceeded|emails per hour"),
-    Rule(ACCOUNT, Source.SMTP, words=r"submission\.exception:(\w*quotaexceeded|outboundspam)"),  # our own mailbox
-    Rule(ACCOUNT, Source.API, "402* 420* 429* 422/405 422/429"),  # 420 is Mailgun's, and 422 Postmark's.
-    Rule(ACCOUNT, Source.API, "*/Throttling* */LimitExceededException */ACCOUNT_*"),  # SES
-    # The account: it is suspended.
-    Rule(ACCOUNT, Source.REPLY, words=r"sending (is )?(paused|suspended|denied)|not allowed to send|on probation"),
-    Rule(ACCOUNT, Source.SMTP, words=r"bad outbound sender|sender throttled"),  # Microsoft 365
-    Rule(ACCOUNT, Source.API, "422/413 */AccountSuspended* */*SendingPaused*"),
-    # The account: its password or key, or the server does not relay for us.
-    Rule(ACCOUNT, Source.SMTP, "530 534 535 538 5.7.57"),
+    # The account. Words are needed only for a reply that would otherwise be charged to something else.
+    Rule(ACCOUNT, Source.SMTP, "502 530 534 535 538 5.1.8 5.1.90 5.4.5 5.7.57 5.7.23[23] 5.7.[67]??"),
     Rule(
-        ACCOUNT, Source.SMTP, words=r"authentication (is )?(required|failed)|requires authentication|login attempts"
+        ACCOUNT,
+        Source.REPLY,
+        words=r"\b(daily|hourly|monthly|sending|relay|submission) (\w+ ){0,2}(limit|quota|rate\b)",
     ),
-    Rule(ACCOUNT, Source.SMTP, words=r"unauthenticated senders|invalid credentials|starttls (is required|command)"),
-    Rule(ACCOUNT, Source.SMTP, words=r"relay(ing)? (access )?(denied|not permitted)|(unable|not permitted) to relay"),
-    Rule(ACCOUNT, Source.SMTP, "5??", r"client host (rejected|.*blocked)|helo command rejected"),  # Postfix
-    Rule(ACCOUNT, Source.API, "401* 403* 422/10 */ExpiredToken*"),
+    Rule(ACCOUNT, Source.SMTP, words=r"too (much mail|many recipients) from|throttling failure|not allowed to send"),
+    Rule(ACCOUNT, Source.SMTP, words=r"submission\.exception:\w*quotaexceeded"),  # Our own mailbox is full.
+    Rule(ACCOUNT, Source.SMTP, words=r"relay(ing)? (access )?(denied|disallowed|not permitted)|starttls is required"),
+    Rule(ACCOUNT, Source.SMTP, "5??", r"client host rejected|authentication (is )?required"),
+    Rule(ACCOUNT, Source.API, "401* 402* 403* 420* 429* 422/10 422/405 422/413 422/429"),  # 422 is Postmark's.
+    Rule(
+        ACCOUNT, Source.API, "*/Throttling* */LimitExceeded* */ACCOUNT_* */Account* */*SendingPaused* */ExpiredToken*"
+    ),
     Rule(ACCOUNT, Source.API, words=r"invalid api key"),  # Mandrill's status is 500.
     #
     # The connection. In SMTP, 503 means that the two sides disagree about its state, and -1 is an unreadable reply.
@@ -136,20 +131,23 @@ RULES: Final = (
     Rule(CONNECTION, Source.SMTP, "4??", r"timeout waiting for data"),  # SES closes an idle connection.
     Rule(CONNECTION, Source.API, "408* 502* 503* 504* 422/100"),
     #
-    # Any other reply. No mail is involved in the handshake, and no recipient in MAIL FROM, which has the mail's size.
+    # The place in the dialogue. No mail is involved in the handshake, and no recipient in MAIL FROM.
     Rule(ACCOUNT, Source.HANDSHAKE),
-    Rule(REFUSED, Source.MAIL_FROM, "552 5.3.4"),
-    Rule(DEFERRED, Source.MAIL_FROM),
-    # Postfix and Exim wait for RCPT TO before they refuse a sender.
-    Rule(DEFERRED, Source.SMTP, words=r"sender (address rejected|verify failed)"),
     Rule(MAILBOX, Source.RCPT_TO, "4.1.1 4.1.2 4.2.*"),  # A domain is not found, or the mail is greylisted.
-    Rule(DEFERRED, Source.SMTP, words=r"rate.?limit"),  # It does not say whose limit that is.
-    Rule(DEFERRED, Source.SMTP, "5.7.*", r"\bquota\b"),  # Nor does this. A full mailbox would be 5.2.2.
-    Rule(REFUSED, Source.SMTP, "5??"),
-    Rule(REFUSED, Source.API, "400 413* 422"),
-    Rule(REFUSED, Source.API, "422/300 422/402 422/403 422/406 422/410 422/411"),  # Postmark
-    Rule(REFUSED, Source.API, "*/MessageRejected */MESSAGE_REJECTED */BadRequestException */InvalidParameterValue"),
+    Rule(REFUSED, Source.MAIL_FROM, "552"),  # It has the mail's size.
+    Rule(REFUSED, Source.ENVELOPE_OR_DATA, "5.2.3 5.3.4 5.6.*"),  # the size or the format
+    Rule(REFUSED, Source.RCPT_TO, "5.1.6 5.2.1 5.2.2"),
+    Rule(REFUSED, Source.RCPT_TO, "5??", r"user unknown|unknown user|^unknown$|no such (user|mailbox)|unrouteable"),
+    Rule(REFUSED, Source.API, "413* 422/300 422/402 422/403 422/406 422/410 422/411"),  # 422 is Postmark's.
     Rule(REFUSED, Source.ANYMAIL_STATUS, "rejected invalid"),  # "failed" can be the provider's fault.
+    #
+    # Any other refusal.
+    Rule(Cause.POSTPONED, Source.MAIL_FROM),
+    Rule(Cause.POSTPONED, Source.SMTP, "4??"),
+    Rule(UNEXPLAINED, Source.SMTP, "5??"),
+    Rule(
+        UNEXPLAINED, Source.API, "400 422 */MessageRejected */MESSAGE_REJECTED */BadRequest* */InvalidParameterValue"
+    ),
     #
     # Exceptions without a reply: the settings are wrong.
     Rule(ACCOUNT, Source.ERROR, "django.ImproperlyConfigured ssl.SSLCertVerificationError"),

@@ -5,7 +5,7 @@ Anymail, requests and botocore are optional, so their exceptions are recognised 
 import re
 import smtplib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from django.core.mail import EmailMessage
@@ -24,8 +24,10 @@ _WIDEST_CAUSE_FIRST = (
     Cause.ACCOUNT,
     Cause.TOO_MANY_CONNECTIONS,
     Cause.CONNECTION,
+    Cause.POSTPONED,
     Cause.DEFERRED,
     Cause.MAILBOX,
+    Cause.UNEXPLAINED,
     Cause.REFUSED,
 )
 _SMTP_SOURCES = (
@@ -40,11 +42,12 @@ class Failure:
     """Why a mail was not sent.
 
     ``reason`` has the provider's words on one line. ``retry_after`` is the seconds that the provider asks us to
-    wait."""
+    wait. ``is_about_address`` says that the reply is to RCPT TO, and that its status names no policy."""
 
     cause: Cause
     reason: str
     retry_after: float | None = None
+    is_about_address: bool = field(default=False, compare=False)
 
 
 def describe_error(error: Exception, *, is_opening: bool = False) -> Failure:
@@ -100,7 +103,8 @@ def _describe_smtp_reply(source: Source, code: int, reply: bytes | str) -> Failu
         status = match[1]
         codes += (status,)
         text = text.replace(f"\n{status}", " ")  # Each line repeats it, even in the middle of a sentence.
-    return Failure(find_cause(source, codes, text), _one_line(f"{code} {text}"))
+    is_about_address = source is Source.RCPT_TO and not codes[-1].startswith("5.7.")
+    return Failure(find_cause(source, codes, text), _one_line(f"{code} {text}"), is_about_address=is_about_address)
 
 
 @dataclass(frozen=True)
@@ -168,7 +172,7 @@ def _hide_secrets(text: str, backend: object) -> str:
 def _describe_response(response: _Response, *, is_opening: bool) -> Failure:
     code = f"{response.status}/{response.code}" if response.code else str(response.status)
     cause = find_cause(Source.API, (code,), response.text)
-    if is_opening and cause in (Cause.REFUSED, Cause.DEFERRED):  # No mail was involved.
+    if is_opening and cause in (Cause.REFUSED, Cause.UNEXPLAINED, Cause.DEFERRED):  # No mail was involved.
         cause = Cause.ACCOUNT
     own_code = f" ({response.code})" if response.code else ""
     retry_after = parse_retry_after(response.headers.get("retry-after", ""))

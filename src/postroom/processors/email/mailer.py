@@ -1,5 +1,6 @@
 """Sends a mailer's mails, and acts on the cause of each failure."""
 
+import random
 import smtplib
 import time
 from typing import Final, NamedTuple, NoReturn
@@ -9,6 +10,7 @@ from postroom.processors.breaker import Breaker, Paused
 
 from .causes import Cause
 from .connections import Receipt, RecipientRefused, create_connection
+from .evidence import LONGEST_LIMIT, Evidence, Verdict
 from .failures import Failure, describe_error
 from .pool import ConnectionPool, Lease, NoConnection
 from .queues import Mail
@@ -18,10 +20,17 @@ MAX_LOST_MAILS: Final = 3
 """If new connections fail for so many different mails in a row, the provider is down. One mail may be at fault."""
 MAX_RESENDS: Final = 3
 """How often in one attempt a mail is sent again because a connection that was already open has failed."""
+DOUBT_DELAY_SHARE: Final = 0.25
+DOUBT_DELAYS: Final = (1.0, 1800.0)
+"""After an unexplained refusal, a mail waits that share of what it has waited, but within these seconds."""
 
 
 class MailboxUnavailable(Exception):
-    """The recipient cannot get mail at present."""
+    """The recipient cannot get mail at present. Without ``seconds``, the mail waits for the queue's backoff."""
+
+    def __init__(self, reason: str, seconds: float | None = None) -> None:
+        super().__init__(reason)
+        self.seconds = seconds
 
 
 class _Resend(Exception):
@@ -38,6 +47,7 @@ class _Attempt(NamedTuple):
     lease: Lease
     is_probe: bool
     may_resend: bool
+    waited: float
 
 
 class _Refusal(NamedTuple):
@@ -58,12 +68,14 @@ class Mailer:
         self._lost_mails: set[str] = set()  # since the last success
         self._refusal: _Refusal | None = None
         self._succeeded_at = 0.0
+        self._evidence = {Cause.UNEXPLAINED: Evidence(), Cause.POSTPONED: Evidence()}
+        self._presumed_outage: Failure | None = None  # why the mailer is paused, if only a streak speaks for it
 
     def close(self) -> None:
         self._pool.close_idle()
 
-    def send(self, mail: Mail, event_id: str) -> Receipt:
-        """Sends a mail.
+    def send(self, mail: Mail, event_id: str, waited: float) -> Receipt:
+        """Sends a mail whose first failure was ``waited`` seconds ago, or 0 if it has not failed.
 
         Raises:
             Bury: The provider refuses the recipient or the message for good.
@@ -71,22 +83,39 @@ class Mailer:
             Paused: The provider accepts no mail at present.
             Exception: The backend's error, if this mail alone should be retried later.
         """
+        try:
+            return self._send(mail, event_id, waited)
+        except Paused as pause:
+            if self._presumed_outage is not None:  # A held queue would keep back the mails that can disprove it.
+                pause.affects_all = False
+                pause.seconds = max(pause.seconds, _doubt_delay(waited))
+            raise
+
+    def _send(self, mail: Mail, event_id: str, waited: float) -> Receipt:
         began_at = time.monotonic()
         resends = 0
         while True:
-            self._breaker.check(event_id)
+            breaker = Breaker() if self._may_pass_pause(mail, waited) else self._breaker
+            breaker.check(event_id)
             lease = self._acquire(mail, began_at)
             try:
                 if lease.connection is not None and not lease.connection.is_alive():
                     self._pool.discard(lease)
                     continue
-                with self._breaker.admit(event_id) as is_probe:
+                with breaker.admit(event_id) as is_probe:
                     may_resend = lease.connection is not None and resends < MAX_RESENDS
-                    return self._send_once(mail, _Attempt(event_id, lease, is_probe, may_resend))
+                    return self._send_once(mail, _Attempt(event_id, lease, is_probe, may_resend, waited))
             except _Resend as resend:
                 resends += resend.is_counted
             finally:
                 self._pool.release(lease)
+
+    def _may_pass_pause(self, mail: Mail, waited: float) -> bool:
+        """A presumed outage may be a list of dead addresses. That must not delay a single mail, and it must end."""
+        failure = self._presumed_outage
+        if failure is None:
+            return False
+        return (mail.is_single and not waited) or _is_overdue(failure, waited)
 
     def _acquire(self, mail: Mail, began_at: float) -> Lease:
         try:
@@ -109,12 +138,15 @@ class Mailer:
             attempt.lease.connection = None
             self._handle_opening_error(attempt, error)
         self._pool.opened(attempt.lease, connection)
+        began_at = time.monotonic()
         try:
             receipt = connection.send(mail)
         except Exception as error:
             failure = error.failure if isinstance(error, RecipientRefused) else describe_error(error)
             if failure.cause is Cause.REFUSED:
-                raise Bury(f"the mail server refused it: {failure.reason}") from error
+                _refuse(failure, error)
+            if failure.cause in self._evidence:
+                self._handle_unexplained_error(attempt, failure, error)
             if failure.cause is Cause.MAILBOX:
                 raise MailboxUnavailable(failure.reason) from error
             if failure.cause is Cause.DEFERRED:
@@ -123,7 +155,37 @@ class Mailer:
             self._handle_shared_error(attempt, failure, error)
         self._lost_mails.clear()
         self._succeeded_at = time.monotonic()
+        if receipt.accepted:
+            self._record_success(attempt, began_at)
         return receipt
+
+    def _record_success(self, attempt: _Attempt, began_at: float) -> None:
+        for evidence in self._evidence.values():
+            evidence.record_success(attempt.event_id, began_at)
+        is_streak_over = not any(evidence.has_streak() for evidence in self._evidence.values())
+        if self._presumed_outage is not None and is_streak_over:
+            self._presumed_outage = None
+            self._breaker = Breaker()  # The mail may have passed the pause, which only a probe ends.
+
+    def _handle_unexplained_error(self, attempt: _Attempt, failure: Failure, error: Exception) -> NoReturn:
+        """Handles a refusal that may concern this mail or the account."""
+        now = time.monotonic()
+        evidence = self._evidence[failure.cause]
+        verdict = evidence.record_refusal(attempt.event_id, now)
+        has_limit = evidence.has_limit(now)
+        if _is_overdue(failure, attempt.waited) and not has_limit:
+            _refuse(failure, error)
+        if verdict is Verdict.ACCOUNT:
+            self._pause(attempt, failure, error, is_presumed=not has_limit)
+        if failure.cause is Cause.POSTPONED:
+            _defer(failure, error)
+        if verdict is Verdict.REFUSED:
+            _refuse(failure, error)
+        delay = _doubt_delay(0.0 if verdict is Verdict.SINGLED_OUT else attempt.waited)
+        if failure.is_about_address:  # One mistyped address should raise no alarm.
+            raise MailboxUnavailable(failure.reason, delay) from error
+        reason = format_reason(error, failure)
+        raise Paused(reason, seconds=delay, outage_seconds=attempt.waited, affects_all=False) from error
 
     def _handle_opening_error(self, attempt: _Attempt, error: Exception) -> NoReturn:
         failure = describe_error(error, is_opening=True)
@@ -156,12 +218,28 @@ class Mailer:
         self._pool.stop_growing(attempt.lease)
         raise _Resend(is_counted=False)
 
-    def _pause(self, attempt: _Attempt, failure: Failure, error: Exception) -> NoReturn:
+    def _pause(self, attempt: _Attempt, failure: Failure, error: Exception, *, is_presumed: bool = False) -> NoReturn:
+        self._presumed_outage = failure if is_presumed else None
         self._pool.forget_limit()  # The refusals before an outage say nothing about the server's limit.
         reason = format_reason(error, failure)
         raise self._breaker.trip(
             attempt.event_id, reason, error, retry_after=failure.retry_after, is_probe=attempt.is_probe
         ) from error
+
+
+def _is_overdue(failure: Failure, waited: float) -> bool:
+    """Returns whether an address has been refused for longer than a limit of the account would last."""
+    return failure.cause is Cause.UNEXPLAINED and failure.is_about_address and waited >= LONGEST_LIMIT
+
+
+def _doubt_delay(waited: float) -> float:
+    """Returns the seconds until the next try. They vary, so that the tries do not keep step with a limit."""
+    shortest, longest = DOUBT_DELAYS
+    return random.uniform(0.5, 1.5) * min(max(shortest, DOUBT_DELAY_SHARE * waited), longest)
+
+
+def _refuse(failure: Failure, error: Exception) -> NoReturn:
+    raise Bury(f"the mail server refused it: {failure.reason}") from error
 
 
 def _defer(failure: Failure, error: Exception) -> NoReturn:

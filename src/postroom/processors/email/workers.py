@@ -106,14 +106,14 @@ def _send(mail: Mail) -> Receipt:
     event = current_event()
     alias = mailer_alias(mail.mailer)
     mailer = _mailers.get(alias) or _mailers.setdefault(alias, Mailer(mail.mailer, _throttle))
+    waited = 0.0 if event.first_failed is None else time.time() - event.first_failed
     try:
-        return mailer.send(mail, event.id)
+        return mailer.send(mail, event.id, waited)
     except MailboxUnavailable as error:
         # An ordinary failure would count against the queue, and three full mailboxes would raise an alarm.
-        delay = random.uniform(0, min(emails.backoff * 2 ** (event.attempt - 1), MAX_BACKOFF))
+        delay = error.seconds or random.uniform(0, min(emails.backoff * 2 ** (event.attempt - 1), MAX_BACKOFF))
         raise Retry(str(error), after=delay, max_attempts=emails.max_attempts) from error
     except Paused as pause:
-        waited = 0.0 if event.first_failed is None else time.time() - event.first_failed
         if waited >= MAX_WAIT or event.attempt >= emails.max_attempts:
             raise Bury(f"it has waited too long for its mailer: {pause}") from pause.__cause__
         is_shared_queue = has_several_mailers()

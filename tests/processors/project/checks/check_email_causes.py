@@ -12,6 +12,7 @@ from postroom.processors.email.failures import MAX_REASON, Failure, describe_err
 
 REFUSED, DEFERRED, ACCOUNT, CONNECTION = Cause.REFUSED, Cause.DEFERRED, Cause.ACCOUNT, Cause.CONNECTION
 MAILBOX, TOO_MANY = Cause.MAILBOX, Cause.TOO_MANY_CONNECTIONS
+UNEXPLAINED, POSTPONED = Cause.UNEXPLAINED, Cause.POSTPONED
 SUBMISSION = "STOREDRV.Submission.Exception"
 
 REPLIES = {
@@ -25,8 +26,8 @@ REPLIES = {
         ("MAIL", ACCOUNT, "530 5.7.0 Must issue a STARTTLS command first."),
         ("MAIL", ACCOUNT, "530 5.5.1 Authentication Required."),
         ("MAIL", ACCOUNT, "550 5.7.0 Mail relay denied."),
-        ("MAIL", ACCOUNT, "550 5.7.0 Mail Sending denied."),
-        ("MAIL", ACCOUNT, "550 5.7.1 Invalid credentials for relay."),
+        ("MAIL", POSTPONED, "550 5.7.0 Mail Sending denied."),
+        ("MAIL", POSTPONED, "550 5.7.1 Invalid credentials for relay."),
         ("DATA", ACCOUNT, "550 5.4.5 Daily user sending limit exceeded."),
         ("DATA", ACCOUNT, "550 5.7.1 Daily SMTP relay limit exceeded for customer."),
         ("RCPT", ACCOUNT, "450 4.2.1 Peak SMTP relay limit exceeded for customer. This is a temporary error."),
@@ -42,14 +43,14 @@ REPLIES = {
             DEFERRED,
             "452 4.5.3 Your message has too many recipients. For more information regarding Google's sending limits",
         ),
-        ("DATA", DEFERRED, "451 4.3.0 Mail server temporarily rejected message."),
-        ("DATA", DEFERRED, "550 5.7.1 Email quota exceeded."),
+        ("DATA", POSTPONED, "451 4.3.0 Mail server temporarily rejected message."),
+        ("DATA", UNEXPLAINED, "550 5.7.1 Email quota exceeded."),
         ("DATA", DEFERRED, "550 5.7.26 This message does not have authentication information"),
         ("RCPT", REFUSED, "550 5.1.1 The email account that you tried to reach does not exist."),
         ("RCPT", REFUSED, "550 5.2.1 The email account that you tried to reach is disabled."),
         ("RCPT", REFUSED, "552 5.2.2 The email account that you tried to reach is over quota."),
         ("MAIL", REFUSED, "552 5.2.3 Your message exceeded Google's message size limits."),
-        ("DATA", REFUSED, "552 5.7.0 Our system detected an illegal attachment on your message."),
+        ("DATA", UNEXPLAINED, "552 5.7.0 Our system detected an illegal attachment on your message."),
     ],
     "Microsoft 365": [
         ("DATA", TOO_MANY, "432 4.3.2 Concurrent connections limit exceeded."),
@@ -60,15 +61,16 @@ REPLIES = {
         ("MAIL", ACCOUNT, "421 4.4.2 Message submission rate for this client has exceeded the configured limit"),
         ("DATA", ACCOUNT, f"554 5.2.0 {SUBMISSION}:SubmissionQuotaExceededException"),
         ("DATA", ACCOUNT, f"554 5.2.2 mailbox full; {SUBMISSION}:QuotaExceededException.MapiExceptionQuotaExceeded"),
-        ("DATA", ACCOUNT, f"554 5.2.0 {SUBMISSION}:OutboundSpamException"),
-        ("DATA", ACCOUNT, "550 5.2.252 Sender throttled due to continuous send as denied errors."),
+        ("DATA", UNEXPLAINED, f"554 5.2.0 {SUBMISSION}:OutboundSpamException"),
+        ("DATA", UNEXPLAINED, "550 5.2.252 Sender throttled due to continuous send as denied errors."),
         ("RCPT", ACCOUNT, "550 5.1.8 Access denied, bad outbound sender"),
         ("RCPT", ACCOUNT, "550 5.7.233 Your message can't be sent because your tenant exceeded its daily limit"),
         ("DATA", DEFERRED, "554 5.2.252 SendAsDenied; ada@example.com not allowed to send as bob@example.com"),
         ("DATA", DEFERRED, f"554 5.2.0 {SUBMISSION}:SendAsDeniedException.MapiExceptionSendAsDenied"),
         ("DATA", DEFERRED, "550 5.7.60 SMTP; Client does not have permissions to send as this sender"),
-        ("DATA", DEFERRED, "432 4.3.2 STOREDRV.Deliver; recipient thread limit exceeded"),
+        ("DATA", POSTPONED, "432 4.3.2 STOREDRV.Deliver; recipient thread limit exceeded"),
         ("RCPT", MAILBOX, "550 5.2.122 Recipient's per hour message receive limit exceeded"),
+        ("RCPT", ACCOUNT, "550 5.7.606 Access denied, banned sending IP [192.0.2.1]"),
         ("RCPT", REFUSED, "550 5.1.10 Recipient not found"),
     ],
     "SES": [
@@ -78,9 +80,9 @@ REPLIES = {
         ("MAIL", ACCOUNT, "530 Authentication required"),
         ("DATA", ACCOUNT, "454 Throttling failure: Daily message quota exceeded"),
         ("DATA", ACCOUNT, "454 Throttling failure: Maximum sending rate exceeded"),
-        ("DATA", ACCOUNT, "554 Message rejected: Sending paused for this account."),
+        ("DATA", UNEXPLAINED, "554 Message rejected: Sending paused for this account."),
         ("MAIL", CONNECTION, "451 Timeout waiting for data from client"),
-        ("DATA", DEFERRED, "451 Temporary service failure"),
+        ("DATA", POSTPONED, "451 Temporary service failure"),
         (
             "DATA",
             DEFERRED,
@@ -96,17 +98,19 @@ REPLIES = {
     ],
     "Mailgun": [
         ("AUTH", ACCOUNT, "535 5.7.0 Your account is on probation and domains are limited to 100 messages / hour."),
-        ("DATA", ACCOUNT, "554 Your account is on probation and domains are limited to 100 messages / hour."),
+        ("DATA", UNEXPLAINED, "554 Your account is on probation and domains are limited to 100 messages / hour."),
         ("DATA", ACCOUNT, "421 Domain example.com is not allowed to send: Please activate your Mailgun account."),
     ],
     "SendGrid": [
         ("AUTH", ACCOUNT, "451 Authentication failed: Maximum credits exceeded"),
-        ("MAIL", ACCOUNT, "550 Unauthenticated senders not allowed"),
+        ("MAIL", POSTPONED, "550 Unauthenticated senders not allowed"),
         ("DATA", DEFERRED, "550 The from address does not match a verified Sender Identity."),
     ],
     "Postfix": [
         ("GREETING", TOO_MANY, "421 4.7.0 mail.example.com Error: too many connections from 192.0.2.1"),
         ("MAIL", ACCOUNT, "450 4.7.1 Error: too much mail from 192.0.2.1"),
+        ("RCPT", ACCOUNT, "450 4.7.1 Error: too many recipients from 192.0.2.1"),
+        ("RCPT", UNEXPLAINED, "554 5.7.1 <ada@example.com>: Recipient address rejected: Access denied"),
         ("RCPT", ACCOUNT, "554 5.7.1 <ada@example.com>: Relay access denied"),
         ("RCPT", ACCOUNT, "554 5.7.1 <unknown[192.0.2.1]>: Client host rejected: Access denied"),
         ("MAIL", CONNECTION, "421 4.4.2 mail.example.com Error: timeout exceeded"),
@@ -123,21 +127,28 @@ REPLIES = {
         ("RCPT", ACCOUNT, "550 relay not permitted"),
         ("MAIL", CONNECTION, "421 too many messages in this connection"),
         ("RCPT", DEFERRED, "550 Sender verify failed"),
+        ("RCPT", DEFERRED, "550 Sender verification failed"),
+        ("RCPT", REFUSED, "550 Unrouteable address"),
+    ],
+    "others": [
+        ("RCPT", ACCOUNT, "553 Relaying disallowed"),  # Zoho
+        ("DATA", ACCOUNT, "502 5.7.0 Your SMTP account is not yet activated."),  # Brevo
+        ("DATA", UNEXPLAINED, "550 Too many requests. You can only make 2 requests per second."),  # Resend
     ],
     "RFC": [
         ("GREETING", ACCOUNT, "554 No service here"),
         ("STARTTLS", ACCOUNT, "454 4.7.0 TLS not available"),
         ("RCPT", ACCOUNT, "550 5.7.1 Authentication is required"),
-        ("RCPT", ACCOUNT, "554 5.7.1 You have exceeded your quota"),
-        ("MAIL", DEFERRED, "550 Not from you"),
+        ("RCPT", UNEXPLAINED, "554 5.7.1 You have exceeded your quota"),
+        ("MAIL", POSTPONED, "550 Not from you"),
         ("RCPT", DEFERRED, "552 Too many recipients"),
-        ("RCPT", DEFERRED, "450 Not now"),
+        ("RCPT", POSTPONED, "450 Not now"),
         ("RCPT", MAILBOX, "452 4.2.2 The mailbox has reached its daily quota"),
         ("RCPT", MAILBOX, "550 The recipient's hourly limit is reached"),
-        ("RCPT", DEFERRED, "550 Rate limit reached"),
+        ("RCPT", UNEXPLAINED, "550 Rate limit reached"),
         ("RCPT", REFUSED, "550 5.1.1 Unknown, and each further one lowers your sending limit"),
         ("RCPT", REFUSED, "550 Unknown"),
-        ("DATA", REFUSED, "554 Not this one"),
+        ("DATA", UNEXPLAINED, "554 Not this one"),
     ],
 }
 ROWS = [(provider, *row) for provider, rows in REPLIES.items() for row in rows]
@@ -195,8 +206,8 @@ def test_the_accounts_faults_are_recognised_at_every_stage_of_a_mail():
 def test_what_a_reply_repeats_from_the_mail_does_not_change_the_cause(echo):
     texts = [reply.partition(" ")[2] for *_, reply in ROWS] + ["quota", "ratelimit"]
     echoes = [echo.format(words=text, address=text.replace(" ", "-")) for text in texts]
-    assert {describe_refusal(550, f"5.7.1 {text}").cause for text in echoes} == {REFUSED}
-    assert {describe_refusal(450, f"4.7.1 {text}").cause for text in echoes} == {DEFERRED}
+    assert {describe_refusal(550, f"5.7.1 {text}").cause for text in echoes} == {UNEXPLAINED}
+    assert {describe_refusal(450, f"4.7.1 {text}").cause for text in echoes} == {POSTPONED}
 
 
 @pytest.mark.parametrize(
@@ -226,7 +237,12 @@ def test_a_reason_is_short_and_printable():
 
 @pytest.mark.parametrize(
     ("other", "cause"),
-    [((550, b"unknown"), REFUSED), ((450, b"later"), DEFERRED), ((550, b"5.4.5 quota"), ACCOUNT)],
+    [
+        ((550, b"unknown"), REFUSED),
+        ((450, b"later"), POSTPONED),
+        ((550, b"no"), UNEXPLAINED),
+        ((550, b"5.4.5 quota"), ACCOUNT),
+    ],
 )
 def test_a_mail_is_refused_only_if_each_recipient_is(other, cause):
     error = smtplib.SMTPRecipientsRefused({"gone@example.com": (550, b"unknown"), "ada@example.com": other})

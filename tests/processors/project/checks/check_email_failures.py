@@ -21,6 +21,7 @@ from testbed.mail_api import CUT, MailApi, Reply
 pytestmark = pytest.mark.filterwarnings("ignore::anymail.exceptions.AnymailNotSupportedWarning")  # SendGrid
 
 REFUSED, DEFERRED, ACCOUNT, CONNECTION = Cause.REFUSED, Cause.DEFERRED, Cause.ACCOUNT, Cause.CONNECTION
+UNEXPLAINED = Cause.UNEXPLAINED
 KEY = "a-secret-key"
 INACTIVE = "inactive addresses: ada@example.com. Inactive recipients are ones that have generated a hard bounce."
 NOT_ALLOWED = "Domain example.com is not allowed to send"
@@ -55,28 +56,29 @@ MAILGUN = [
     (DEFERRED, 403, f"{NOT_ALLOWED}: Sandbox subdomains are for test purposes only. Please add your own domain"),
     (DEFERRED, 403, f"{NOT_ALLOWED} large batches yet"),
     (DEFERRED, 400, "Rejected: Only 10 recipients per request is allowed on probation."),
+    (DEFERRED, 422, "The from.email domain must be verified in your account to send emails."),  # MailerSend's words
     (DEFERRED, 404, "Domain not found: example.com"),
-    (REFUSED, 400, "'to' parameter is not a valid address. please check documentation"),
+    (UNEXPLAINED, 400, "'to' parameter is not a valid address. please check documentation"),
 ]
 SENDGRID = [
     (ACCOUNT, 401, "The provided authorization grant is invalid, expired, or revoked"),
     (ACCOUNT, 401, "Maximum credits exceeded"),
     (DEFERRED, 403, "The from address does not match a verified Sender Identity."),
-    (REFUSED, 400, "Does not contain a valid address."),
+    (UNEXPLAINED, 400, "Does not contain a valid address."),
 ]
 SES = [  # Without words, the code is from the API's description in botocore.
     (ACCOUNT, 400, "ThrottlingException", "Daily message quota exceeded"),
     (ACCOUNT, 429, "TooManyRequestsException", "Maximum sending rate exceeded"),
     (ACCOUNT, 403, "UnrecognizedClientException", "The security token included in the request is invalid"),
-    (ACCOUNT, 400, "MessageRejected", "Sending paused for this account."),
+    (UNEXPLAINED, 400, "MessageRejected", "Sending paused for this account."),
     (ACCOUNT, 400, "AccountSuspendedException", ""),
     (ACCOUNT, 400, "SendingPausedException", ""),
     (ACCOUNT, 400, "LimitExceededException", ""),
     (DEFERRED, 400, "MessageRejected", "Email address is not verified. The following identities failed the check"),
     (DEFERRED, 400, "MailFromDomainNotVerifiedException", ""),
     (DEFERRED, 404, "NotFoundException", ""),
-    (REFUSED, 400, "MessageRejected", ""),
-    (REFUSED, 400, "BadRequestException", ""),
+    (UNEXPLAINED, 400, "MessageRejected", ""),
+    (UNEXPLAINED, 400, "BadRequestException", ""),
 ]
 REPLIES = {
     "postmark": [
@@ -142,7 +144,15 @@ def test_a_reply_of_ses_is_charged_to_its_cause(cause: Cause, status: int, code:
 
 @pytest.mark.parametrize("provider", REPLIES)
 def test_the_status_decides_if_the_words_are_unknown(api: MailApi, provider: str) -> None:
-    causes = {400: REFUSED, 413: REFUSED, 403: ACCOUNT, 429: ACCOUNT, 503: CONNECTION, 500: DEFERRED, 404: DEFERRED}
+    causes = {
+        400: UNEXPLAINED,
+        413: REFUSED,
+        403: ACCOUNT,
+        429: ACCOUNT,
+        503: CONNECTION,
+        500: DEFERRED,
+        404: DEFERRED,
+    }
     api.replies.extend(Reply(status, "<html>Private body</html>") for status in causes)
     failures = {status: failure_of(anymail(provider)) for status in causes}
     assert {status: failure.cause for status, failure in failures.items()} == causes

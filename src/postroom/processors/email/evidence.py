@@ -1,0 +1,100 @@
+"""Decides who is to blame for a refusal that names neither the recipient nor the message.
+
+Such a refusal may be a limit of the account, in words that no rule knows. Only the mailer's other mail can tell."""
+
+import math
+import threading
+from collections import OrderedDict
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+MAX_STREAK: Final = 5
+"""If so many different mails are refused and none is accepted between them, the account is at fault."""
+WITNESSES: Final = 3
+"""So many mails in a row must be accepted after a refusal to single out the refused one."""
+CONFIRMATIONS: Final = 4
+"""How often a mail that is singled out must be refused again. A limit may have ended just after its refusal."""
+LONGEST_LIMIT: Final = 25 * 3600.0
+"""The seconds that outlast a provider's daily limit."""
+MAX_DOUBTS: Final = 100_000
+
+
+class Verdict(Enum):
+    """What the evidence says about a refused mail."""
+
+    UNDECIDED = auto()
+    SINGLED_OUT = auto()
+    """Other mail has gone through since. This one should be tried again soon."""
+    REFUSED = auto()
+    """Other mail goes through, and this one does not."""
+    ACCOUNT = auto()
+    """Mail after mail is refused."""
+
+
+@dataclass
+class _Doubt:
+    """A mail that was refused. ``refusals`` counts those since it was singled out."""
+
+    refused_at: float
+    refusals: int = 0
+
+
+class Evidence:
+    """The refusals and successes of one mailer in this process. Any thread may use it. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._doubts: OrderedDict[str, _Doubt] = OrderedDict()
+        self._streak = 0  # the mails that were first refused since the last success
+        self._witnesses = 0  # the mails that were accepted since a mail was last refused for the first time
+        self._first_refusal_at = -math.inf  # of the latest such mail
+        self._account_refused_at = -math.inf
+        self._mail_passed_at = -math.inf
+        self._recovered_at = -math.inf
+
+    def has_limit(self, now: float) -> bool:
+        """Returns whether a refused mail has lately been accepted after all, so that refusals prove nothing."""
+        return now - self._recovered_at < LONGEST_LIMIT
+
+    def has_streak(self) -> bool:
+        """Returns whether mail after mail has been refused since the last success."""
+        return self._streak >= MAX_STREAK
+
+    def record_success(self, event_id: str, began_at: float) -> None:
+        """Records that the provider has accepted a mail whose transmission began at ``began_at``."""
+        with self._lock:
+            if self._doubts.pop(event_id, None) is not None:
+                self._recovered_at = began_at
+            if began_at < self._first_refusal_at:  # It may have been the last one within a limit.
+                return
+            self._streak = 0
+            self._witnesses += 1
+            if self._witnesses >= WITNESSES:
+                self._mail_passed_at = max(self._mail_passed_at, began_at)
+
+    def record_refusal(self, event_id: str, now: float) -> Verdict:
+        """Records an unexplained refusal, and returns what is known about it."""
+        with self._lock:
+            doubt = self._doubts.get(event_id) or self._add_doubt(event_id, now)
+            if self.has_streak():
+                self._account_refused_at = now
+                return Verdict.ACCOUNT
+            has_other_mail_passed = self._mail_passed_at > max(doubt.refused_at, self._account_refused_at)
+            if not has_other_mail_passed or self.has_limit(now):
+                doubt.refusals = 0
+                return Verdict.UNDECIDED
+            doubt.refusals += 1
+            if doubt.refusals < CONFIRMATIONS:
+                return Verdict.SINGLED_OUT
+            del self._doubts[event_id]
+            return Verdict.REFUSED
+
+    def _add_doubt(self, event_id: str, now: float) -> _Doubt:
+        if len(self._doubts) >= MAX_DOUBTS:
+            self._doubts.popitem(last=False)
+        self._doubts[event_id] = _Doubt(now)
+        self._streak += 1
+        self._witnesses = 0
+        self._first_refusal_at = now
+        return self._doubts[event_id]
