@@ -3,6 +3,8 @@ another process sends a password reset. No option is set.
 
 - ``loop``: the email app, with ``send_mail`` in a loop.
 - ``bulk``: the email app, with one call of ``send_messages``.
+- ``each``: the email app, with a ``@job`` for each recipient that calls ``send_mail``. The reset is sent directly,
+  once these jobs have run.
 - ``job``: a ``@job`` that calls Django's SMTP backend.
 - ``dramatiq``: an actor that does the same, on RabbitMQ whatever Postroom's broker is. It has 16 threads, which is
   its default on two cores.
@@ -25,7 +27,7 @@ from .bench import PYTHON, Figures, python_version
 from .settling import wait_for_searches
 
 APP = "benchmarks.apps.invitations"
-WAYS_OF_THE_APP = ("loop", "bulk")
+WAYS_OF_THE_APP = ("loop", "bulk", "each")
 DRAMATIQ_PROCESSES = 2
 RESET_RECIPIENT = "forgetful@example.com"
 
@@ -71,7 +73,10 @@ def _measure(here: Scene, server: MailServer, way: str, invitations: int) -> Fig
     """Raises RuntimeError if a mail does not arrive."""
     site = {"DJANGO_SETTINGS_MODULE": f"{APP}.settings", "MAIL_PORT": str(server.port), "WAY": way}
     worker = _start_worker(here, way, site)
-    inviter, resetter = (here.talk_to("-m", APP, python=PYTHON, **site) for _ in range(2))
+    inviter = here.talk_to("-m", APP, python=PYTHON, **site)
+    if way == "each":
+        site["WAY"] = "loop"
+    resetter = here.talk_to("-m", APP, python=PYTHON, **site)
     for sender in (inviter, resetter):
         sender.stdout.readline()
     wait_for_searches()
@@ -79,6 +84,8 @@ def _measure(here: Scene, server: MailServer, way: str, invitations: int) -> Fig
     guests = [f"guest{number}@example.com" for number in range(invitations)]
     invited_at = _send(inviter, guests)
     enqueue_seconds = time.time() - invited_at
+    if way == "each":
+        eventually(lambda: here.log().count("mail is enqueued") >= invitations, here.log)
     reset_at = _send(resetter, [RESET_RECIPIENT])
 
     def missing() -> set[str]:

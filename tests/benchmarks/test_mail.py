@@ -9,4 +9,5 @@ def test_every_mail_arrives_once_in_each_way():
     from benchmarks.speed import mail  # It declares a queue.
 
     figures = mail.run("sqlite", short=True).figures
-    assert [figures[way]["mails"] for way in ("loop", "bulk", "job")] == [mail.SHORT_INVITATIONS + 1] * 3
+    ways = ("loop", "bulk", "each", "job")
+    assert [figures[way]["mails"] for way in ways] == [mail.SHORT_INVITATIONS + 1] * 4

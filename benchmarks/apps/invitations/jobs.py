@@ -9,7 +9,16 @@ def send(subject: str, recipient: str) -> None:
     send_mail(subject, "Hello", None, [recipient])
 
 
-if os.environ["WAY"] == "job":
+def invite(subject: str, recipient: str) -> None:
+    send(subject, recipient)
+    print("mail is enqueued", flush=True)
+
+
+if os.environ["WAY"] == "each":
+    import postroom
+
+    enqueue = postroom.job(invite).enqueue
+elif os.environ["WAY"] == "job":
     import postroom
 
     enqueue = postroom.job(send).enqueue

@@ -1,4 +1,4 @@
-"""The ways ``loop`` and ``bulk`` send with Postroom's email app, and the others with Django's SMTP backend."""
+"""The ways ``loop``, ``bulk`` and ``each`` send with Postroom's email app, and the others with Django's backend."""
 
 import os
 
@@ -13,8 +13,8 @@ DATABASES = {
 EMAIL_HOST = "127.0.0.1"
 EMAIL_PORT = int(os.environ["MAIL_PORT"])
 
-if os.environ["WAY"] in ("loop", "bulk"):
-    INSTALLED_APPS = ["postroom.django", "postroom.processors.email"]
+if os.environ["WAY"] in ("loop", "bulk", "each"):
+    INSTALLED_APPS = ["postroom.django", "postroom.processors.email", "benchmarks.apps.invitations"]
     EMAIL_BACKEND = "postroom.processors.email.EmailBackend"
 elif os.environ["WAY"] == "job":
     INSTALLED_APPS = ["postroom.django", "benchmarks.apps.invitations"]
