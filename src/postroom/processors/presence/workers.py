@@ -16,6 +16,7 @@ def note_changes(event: Changes) -> None:
         now = current_event().published  # not the current time: the report may have waited in the queue
         stale = on_primary(Connected.objects).filter(seen__lt=now - OFFLINE_AFTER)
         changed = {*event.came, *event.left, *stale.values_list("user", flat=True)}
+        _lock_connections(changed)
         before = _connected(changed)
         stale.delete()
         Connected.objects.filter(server=event.server, user__in=[*event.came, *event.left]).delete()
@@ -25,6 +26,12 @@ def note_changes(event: Changes) -> None:
         after = _connected(changed)
         hidden_users = hidden(changed)
         announce(after - before - hidden_users, before - after - hidden_users)
+
+
+def _lock_connections(users: set[str]) -> None:
+    """Waits for the workers that store other servers' reports about these users. Otherwise each worker would see the
+    connection that the other deletes, and announce the wrong status."""
+    list(Connected.objects.select_for_update().filter(user__in=users).order_by("pk").values_list("pk"))
 
 
 def _connected(users: set[str]) -> set[str]:
