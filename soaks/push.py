@@ -4,6 +4,9 @@ The services are busy (429, 503), cut the connection after they have accepted a 
 forget devices. Held if every device that still exists shows every notification, repetitions have the same id, and a
 device that is gone is not asked again. ``asked_early`` counts requests that came before the time in Retry-After:
 only a killed worker may cause them.
+
+In a last round, Apple refuses the key, Firebase's quota is used up, and the browsers' host is silent. Held if a
+single push to a service that works arrives meanwhile, and if every device shows the notification afterwards.
 """
 
 import contextlib
@@ -15,7 +18,7 @@ import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from testbed.push_services import APNS, APNS_SANDBOX, GOOGLE_LOGIN, PushServices, Reply, Request
+from testbed.push_services import APNS, APNS_SANDBOX, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply, Request
 from testbed.result import Result, progress
 from testbed.scene import Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import STARTUP_TIMEOUT
@@ -25,13 +28,18 @@ QUEUES = ("push", "push_devices")
 WEIGHTS = {"busy": 33, "away": 33, "expired": 33, "cut": 1}
 """Of 1,000 requests. The last one ends all requests that share its connection, and these can be 100."""
 BATCH = 100
-"""Events that a killed worker had in hand at most."""
+"""Events that a killed worker may have sent without storing their outcome."""
+OUTAGES = {
+    APNS: Reply(403, {"reason": "InvalidProviderToken"}),
+    FCM: Reply(429, {"error": {"status": "RESOURCE_EXHAUSTED"}}, {"retry-after": "1"}),
+    MOZILLA: Reply(silent=True),
+}
 
 
 def run(broker: str, short: bool = False) -> Result:
-    """5 rounds with 4 notifications each to 600 devices, and 10 kills; 2 rounds, 60 devices and 2 kills in the short
+    """5 rounds with 4 notifications each to 600 devices, and 10 kills; 2 rounds, 72 devices and 2 kills in the short
     form."""
-    users, rounds, kills = (20, 2, 2) if short else (200, 5, 10)
+    users, rounds, kills = (24, 2, 2) if short else (200, 5, 10)
     result = Result(f"push on {broker}")
     with scene(broker) as here:
         services = here.folder / "services"
@@ -137,6 +145,7 @@ def _soak(
         faults.end_round()
         missing += len(_missing(expected, services))
         progress(f"round {number + 1}: {len(services.received)} received, {dict(faults.counts)}, drained: {drained}")
+    missing += _outages(here, services, addresses - faults.gone, environment, result)
     seconds = time.monotonic() - started
     statuses = here.stop(consumers)
     ids = defaultdict(set)
@@ -150,7 +159,7 @@ def _soak(
         faults=dict(faults.counts),
         kills=killed,
     )
-    result.at_least("notifications", len(ids), 4 * rounds)
+    result.at_least("notifications", len(ids), 4 * rounds + 2)
     result.at_least("kills_in_all", killed, kills * rounds)
     result.at_most("missing", missing, 0)
     result.at_most("left", _waiting(here), 0)
@@ -160,6 +169,32 @@ def _soak(
     result.at_most("bad_exits", sum(status != 0 for status in statuses), 0)
     if not result.held:
         progress(here.log()[-6000:])
+
+
+def _outages(
+    here: Scene, services: PushServices, addresses: set[str], environment: dict[str, str], result: Result
+) -> int:
+    """Sends an announcement while all services but Apple's sandbox are out. Returns how many devices miss it."""
+    asked: Counter[str] = Counter()
+
+    def fault(request: Request) -> Reply | None:
+        asked[request.host] += 1
+        return OUTAGES.get(request.host)
+
+    services.fault = fault
+    _run(here, "soaks.apps.pushes", "outage", "1", **environment)
+    until(lambda: all(asked[host] for host in OUTAGES), STARTUP_TIMEOUT)
+    result.at_least("services_out", sum(asked[host] > 0 for host in OUTAGES), len(OUTAGES))
+    user = next(number for number in range(0, len(addresses), 2) if f"{number:064x}" in addresses)
+    _run(here, "soaks.apps.pushes", "single", "1", str(user), **environment)
+    published_at = time.monotonic()
+    until(lambda: not _missing({(f"{user:064x}", "single 0")}, services), STARTUP_TIMEOUT)
+    result.at_most("seconds_of_single_push", round(time.monotonic() - published_at, 1), 2)
+    services.fault = lambda request: None
+    services.disconnect()  # Otherwise the requests to the silent host would last until their timeout.
+    expected = {(address, "outage 0") for address in addresses}
+    until(lambda: not _missing(expected, services) and _waiting(here) == 0, 300)
+    return len(_missing(expected, services))
 
 
 def _missing(expected: set[tuple[str, str]], services: PushServices) -> set[tuple[str, str]]:

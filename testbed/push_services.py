@@ -11,6 +11,7 @@ import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs
@@ -81,10 +82,12 @@ Fault = Callable[[Request], Reply | None]
 
 
 class PushServices:
-    """A context manager that runs the services. It writes their certificate and keys to ``folder``."""
+    """A context manager that runs the services. It writes their certificate and keys to ``folder``. Each response is
+    held back for ``latency`` seconds."""
 
     def __init__(self, folder: Path, fault: Fault = lambda request: None) -> None:
         self.fault = fault
+        self.latency = 0.0
         self.received: list[Received] = []
         self.connections: Counter[str] = Counter()
         self.logins = 0
@@ -93,7 +96,7 @@ class PushServices:
         self._folder = folder
         self._apple = ec.generate_private_key(ec.SECP256R1())
         self._google = rsa.generate_private_key(65537, 2048)
-        self._access_token = ""
+        self._access_tokens: set[str] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self.environment: dict[str, str] = {}
@@ -122,9 +125,13 @@ class PushServices:
         return self
 
     def __exit__(self, *error: object) -> None:
-        asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result(STARTUP_TIMEOUT)
+        self.disconnect()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(STARTUP_TIMEOUT)
+
+    def disconnect(self) -> None:
+        """Ends all connections. New ones are still accepted."""
+        asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result(STARTUP_TIMEOUT)
 
     def subscription(self, name: str) -> dict[str, Any]:
         """Registers a new browser, and returns the subscription that it would send to the application."""
@@ -191,9 +198,7 @@ class PushServices:
                         return
                     if reply.silent:
                         continue
-                    content = b"" if reply.json is None else json.dumps(reply.json).encode()
-                    connection.send_headers(event.stream_id, [(":status", str(reply.status)), *reply.headers.items()])
-                    connection.send_data(event.stream_id, content, end_stream=True)
+                    self._loop.call_later(self.latency, _respond, connection, writer, event.stream_id, reply)
             writer.write(connection.data_to_send())
             await writer.drain()
 
@@ -242,11 +247,12 @@ class PushServices:
         assert claims["aud"] == f"https://{GOOGLE_LOGIN}/token"
         assert claims["scope"] == "https://www.googleapis.com/auth/firebase.messaging"
         self.logins += 1
-        self._access_token = f"access-{self.logins}"
-        return Reply(json={"access_token": self._access_token, "expires_in": 3599, "token_type": "Bearer"})
+        token = f"access-{self.logins}"
+        self._access_tokens.add(token)
+        return Reply(json={"access_token": token, "expires_in": 3599, "token_type": "Bearer"})
 
     def _firebase_reply(self, request: Request) -> Reply:
-        if request.headers["authorization"] != f"Bearer {self._access_token}":
+        if request.headers["authorization"].removeprefix("Bearer ") not in self._access_tokens:
             return Reply(401, {"error": {"code": 401, "status": "UNAUTHENTICATED", "message": "expired"}})
         assert request.path == "/v1/projects/example/messages:send"
         message = json.loads(request.body)["message"]
@@ -275,6 +281,16 @@ class PushServices:
         content = json.loads(decrypted(request.body, *self._browsers[request.address]))
         self.received.append(Received(request.address, headers["topic"], content["title"], content))
         return Reply(201)
+
+
+def _respond(connection: h2.connection.H2Connection, writer: asyncio.StreamWriter, stream: int, reply: Reply) -> None:
+    if writer.is_closing():
+        return
+    content = b"" if reply.json is None else json.dumps(reply.json).encode()
+    with suppress(h2.exceptions.ProtocolError):  # The client has given up the request.
+        connection.send_headers(stream, [(":status", str(reply.status)), *reply.headers.items()])
+        connection.send_data(stream, content, end_stream=True)
+    writer.write(connection.data_to_send())
 
 
 def decrypted(body: bytes, key: ec.EllipticCurvePrivateKey, auth: bytes) -> bytes:

@@ -1,6 +1,6 @@
-"""Registers devices, or sends notifications to all users: ``python -m soaks.apps.pushes FILE`` and
-``python -m soaks.apps.pushes TITLE NUMBER``. The file has a JSON object for each user: subscription, iphone,
-android."""
+"""Registers devices, or sends notifications to users: ``python -m soaks.apps.pushes FILE`` and
+``python -m soaks.apps.pushes TITLE NUMBER [USER …]``. The file has a JSON object for each user: subscription,
+iphone, android."""
 
 import json
 import sys
@@ -18,7 +18,7 @@ def main(first: str, *more: str) -> None:
     from postroom.processors.push.notifications import Notification, push
 
     if more:
-        users = list(Device.objects.values_list("user", flat=True).distinct())
+        users = more[1:] or list(Device.objects.values_list("user", flat=True).distinct())
         for number in range(int(more[0])):
             push(users, Notification(f"{first} {number}", "A text. " * 20, url="/"))
         return

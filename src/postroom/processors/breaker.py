@@ -1,4 +1,4 @@
-"""The circuit breaker that keeps a mailer's mails from a provider which would refuse them all."""
+"""The circuit breaker that keeps mails or notifications from a provider which would refuse them all."""
 
 import logging
 import threading
@@ -59,7 +59,8 @@ class Breaker:
     Some replies about the account depend on a mail's sender or recipient. So the mails take turns to probe, and one
     that has caused two outages by itself is a *suspect*, which must not cause a third."""
 
-    def __init__(self) -> None:
+    def __init__(self, subject: str = "a mailer's mails") -> None:
+        self._subject = subject  # for the log
         self._lock = threading.Lock()
         self._probe_lock = threading.Lock()
         self._outage: _Outage | None = None
@@ -87,8 +88,11 @@ class Breaker:
                 ) from outage.error
 
     @contextmanager
-    def admit(self, event_id: str) -> Iterator[bool]:
-        """Surrounds an attempt to send, and yields whether it is a probe. Raises Paused."""
+    def admit(self, event_id: str, *, wait: bool = True) -> Iterator[bool]:
+        """Surrounds an attempt to send, and yields whether it is a probe. Raises Paused. The tasks of an event loop
+        must not block it, so they pass ``wait=False``, which raises Paused while another one probes."""
+        if not wait and self._outage is not None and self._probe_lock.locked():
+            raise self._outage.make_error(time.monotonic()) from self._outage.error
         if self._outage is not None:
             with self._probe_lock:
                 self.check(event_id)
@@ -122,5 +126,5 @@ class Breaker:
             outage.latest_probe = event_id
             outage.deferred_probes.clear()
             pause = outage.make_error(now)
-        log.warning("a mailer's mails wait for %.0f s: %s", pause.seconds, reason)
+        log.warning("%s wait for %.0f s: %s", self._subject, pause.seconds, reason)
         return pause

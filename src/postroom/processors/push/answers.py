@@ -1,9 +1,9 @@
 """The HTTP response of a push service, and the exceptions for a failed delivery.
 
-Senders also raise Postroom's ``Bury`` if the service will never accept the notification for this device, and
-``Retry`` if the service is rate limiting or has named a time to retry."""
+Senders also raise Postroom's ``Bury`` if the service will never accept the notification for this device."""
 
 import json
+from enum import Enum, auto
 from typing import Any
 
 from msgspec import Struct
@@ -38,9 +38,35 @@ class Gone(Exception):
         self.since = since
 
 
-class Later(Exception):
-    """The service is failing or unreachable, or requests to it are paused. This counts as a failed attempt."""
+class Scope(Enum):
+    """Whom a failure concerns, as far as the answer itself says."""
+
+    DEVICE = auto()
+    SERVICE = auto()
+    UNKNOWN = auto()
 
 
-class Refused(Exception):
+class ServiceError(Exception):
+    """A failure that may pass. ``retry_after`` is the seconds for which the service asks us to wait."""
+
+    def __init__(self, reason: str, scope: Scope = Scope.UNKNOWN, retry_after: float | None = None) -> None:
+        super().__init__(reason)
+        self.scope = scope
+        self.retry_after = retry_after
+
+
+class Later(ServiceError):
+    """The service is failing, limits our requests, or is unreachable."""
+
+
+class Unanswered(Later):
+    """The service has not answered in time."""
+
+
+class Refused(ServiceError):
     """The credentials for the service are missing or were rejected, so the settings must be corrected."""
+
+
+class Mismatch(Refused):
+    """The device belongs to another app than the settings name. The settings are right if the service has accepted
+    another device."""

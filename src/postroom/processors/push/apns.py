@@ -9,7 +9,7 @@ from django.conf import settings
 
 from postroom import Bury
 
-from .answers import Gone, Refused
+from .answers import Gone, Mismatch, Refused, Scope
 from .client import PushClient
 from .models import Device, Kind
 from .queues import DevicePush
@@ -45,11 +45,15 @@ class APNs:
         names = ("PUSH_APNS_KEY", "PUSH_APNS_KEY_ID", "PUSH_APNS_TEAM_ID", "PUSH_APNS_TOPIC")
         file, self._key_id, self._team, self._topic = (str(getattr(settings, name, "")) for name in names)
         if not (file and self._key_id and self._team and self._topic):
-            raise Refused(f"an Apple device is registered, but not all of these are set: {', '.join(names)}")
+            raise Refused(
+                f"an Apple device is registered, but not all of these are set: {', '.join(names)}", Scope.SERVICE
+            )
         try:
             self._key = read_key(Path(file).read_bytes())
         except (OSError, ValueError) as error:
-            raise Refused(f"PUSH_APNS_KEY must be the path of the .p8 file from Apple: {error}") from error
+            raise Refused(
+                f"PUSH_APNS_KEY must be the path of the .p8 file from Apple: {error}", Scope.SERVICE
+            ) from error
         self._token = ""
         self._signed = 0.0
 
@@ -60,21 +64,22 @@ class APNs:
         body = json.dumps(payload(push), ensure_ascii=False).encode()
         push_headers = {"apns-topic": self._topic, **headers(push, lifetime)}
         token = self._current_token()
-        answer = await self._client.post(url, {"authorization": f"bearer {token}", **push_headers}, body, device.pk)
+        answer = await self._client.post(url, {"authorization": f"bearer {token}", **push_headers}, body)
         if answer.json.get("reason") == "ExpiredProviderToken":
             if token == self._token:  # else another request has renewed it
                 self._signed = 0.0
             token = self._current_token()
-            answer = await self._client.post(
-                url, {"authorization": f"bearer {token}", **push_headers}, body, device.pk
-            )
+            answer = await self._client.post(url, {"authorization": f"bearer {token}", **push_headers}, body)
         if answer.status == 410 or answer.json.get("reason") == "BadDeviceToken":
             since = answer.json.get("timestamp")  # in milliseconds
             raise Gone(time.time() if since is None else since / 1000, str(answer))
+        if answer.json.get("reason") == "DeviceTokenNotForTopic":
+            raise Mismatch(f"check that PUSH_APNS_TOPIC is the bundle id of the app: APNs answered {answer}")
+        if answer.json.get("reason") in CONFIGURATION_ERRORS:
+            advice = "check PUSH_APNS_KEY, PUSH_APNS_KEY_ID, PUSH_APNS_TEAM_ID, PUSH_APNS_TOPIC and the clock"
+            raise Refused(f"{advice}: APNs answered {answer}", Scope.SERVICE)
         if answer.status != 200:
-            if answer.json.get("reason") not in CONFIGURATION_ERRORS:
-                raise Bury(f"APNs answered {answer}")
-            raise Refused(f"APNs answered {answer}: check the settings PUSH_APNS_… and the clock of this machine")
+            raise Bury(f"APNs answered {answer}")
 
     def _current_token(self) -> str:
         """Returns the provider token, after signing a new one if it is due."""

@@ -61,12 +61,12 @@ class Browsers:
             "Topic": push.id,
             "Urgency": "high",
         }
-        answer = await self._client.post(device.address, headers, body, device.pk)
+        answer = await self._client.post(device.address, headers, body)
         if answer.status in (404, 410):
             raise Gone(started, str(answer))
         service = urlsplit(device.address).netloc
         if answer.status in (401, 403):
-            raise Refused(f"{service} answered {answer}: does the address in PUSH_CONTACT exist?")
+            raise Refused(f"check PUSH_CONTACT and PUSH_VAPID_KEY: {service} answered {answer}")
         if answer.status >= 300:
             raise Bury(f"{service} answered {answer}")
 

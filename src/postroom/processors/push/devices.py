@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core.exceptions import PermissionDenied
+from django.db.models import Exists, OuterRef
 from django.utils.crypto import constant_time_compare
 
 from postroom.django.toolkit import atomic_for, on_primary
@@ -110,21 +111,25 @@ def check_endpoint(endpoint: str) -> None:
         raise ValueError(f"{parts.scheme}://{host[:100]} is not a known push service: see PUSH_BROWSER_SERVICES")
 
 
+def service_of(device: Device) -> str:
+    """Returns the name of the device's push service. For a browser, that is the host."""
+    if device.kind == Kind.BROWSER:
+        return urlsplit(device.address).netloc
+    return device.kind
+
+
 def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:
     """Returns those of the devices with these primary keys that may receive notifications now, keyed by primary key.
 
     It leaves out the devices of users who are inactive or have disabled notifications, and browsers whose login
     has ended."""
-    devices = on_primary(Device.objects).in_bulk(list(keys))
-    owners = {device.user for device in devices.values()}
-    switched_off = set(on_primary(SwitchedOff.objects).filter(user__in=owners).values_list("user", flat=True))
-    users = find_users(owners - switched_off)
+    is_switched_off = Exists(SwitchedOff.objects.filter(user=OuterRef("user")))
+    devices = on_primary(Device.objects).exclude(is_switched_off).in_bulk(set(keys))
+    users = find_users({device.user for device in devices.values()})
     ended = ended_logins(device.digest for device in devices.values() if device.kind == Kind.BROWSER)
 
     def is_deliverable(device: Device) -> bool:
         user = users.get(device.user)
-        if device.user in switched_off:
-            return False
         if user is not None and not user.is_active:
             reason = "the user is inactive"
         elif device.kind == Kind.BROWSER and not _is_auth_hash_valid(user, device.session):

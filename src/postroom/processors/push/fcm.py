@@ -12,7 +12,7 @@ from django.conf import settings
 from postroom import Bury
 
 from . import apns
-from .answers import Gone, Refused, ServiceResponse
+from .answers import Gone, Mismatch, Refused, Scope, ServiceError, ServiceResponse
 from .client import PushClient
 from .models import Device
 from .queues import DevicePush
@@ -29,7 +29,7 @@ class FCM:
         self._client = client
         file = getattr(settings, "PUSH_FCM_ACCOUNT", None)
         if not file:
-            raise Refused("a device is registered with Firebase, but PUSH_FCM_ACCOUNT is not set")
+            raise Refused("a device is registered with Firebase, but PUSH_FCM_ACCOUNT is not set", Scope.SERVICE)
         try:
             account = json.loads(Path(file).read_bytes())
             self._key = read_key(account["private_key"].encode())
@@ -37,9 +37,11 @@ class FCM:
             self._url = f"https://fcm.googleapis.com/v1/projects/{account['project_id']}/messages:send"
         except (OSError, ValueError, KeyError) as error:
             raise Refused(
-                f"PUSH_FCM_ACCOUNT must be the path of a service account's JSON file: {type(error).__name__} {error}"
+                f"PUSH_FCM_ACCOUNT must be the path of a service account's JSON file: {type(error).__name__} {error}",
+                Scope.SERVICE,
             ) from error
         self._renewing = asyncio.Lock()
+        self._renewal_error: ServiceError | None = None
         self._token = ""
         self._expires = 0.0
 
@@ -49,11 +51,11 @@ class FCM:
         body = json.dumps({"message": build_message(device.address, push, lifetime)}).encode()
         started = time.time()
         token = await self._current_token()
-        answer = await self._post(device, token, body)
+        answer = await self._post(token, body)
         if answer.status == 401 and b"THIRD_PARTY_AUTH_ERROR" not in answer.body:  # that error concerns the APNs key
             if token == self._token:  # else another request has renewed it
                 self._expires = 0.0
-            answer = await self._post(device, await self._current_token(), body)
+            answer = await self._post(await self._current_token(), body)
         if answer.status == 200:
             return
         error = answer.json.get("error", {})
@@ -61,20 +63,34 @@ class FCM:
         is_unknown = code == "INVALID_ARGUMENT" and "token" in error.get("message", "").lower()
         if code == "UNREGISTERED" or is_unknown:
             raise Gone(started, str(answer))
-        if answer.status in (400, 413) or code == "SENDER_ID_MISMATCH":
+        if answer.status in (400, 413):
             raise Bury(f"FCM answered {answer}")
-        raise Refused(f"FCM answered {answer}: check that PUSH_FCM_ACCOUNT is of the app's Firebase project")
+        if code == "THIRD_PARTY_AUTH_ERROR":  # Android devices are not affected.
+            raise Refused(f"check the APNs key in the Firebase console: FCM answered {answer}", Scope.DEVICE)
+        reason = f"check that PUSH_FCM_ACCOUNT is of the Firebase project of the app: FCM answered {answer}"
+        if code == "SENDER_ID_MISMATCH":
+            raise Mismatch(reason)
+        raise Refused(reason, Scope.SERVICE)
 
-    async def _post(self, device: Device, token: str, body: bytes) -> ServiceResponse:
+    async def _post(self, token: str, body: bytes) -> ServiceResponse:
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         # Chrome's push service has the same host, but fails and limits requests independently.
-        return await self._client.post(self._url, headers, body, device.pk, service="firebase")
+        return await self._client.post(self._url, headers, body, service="firebase")
 
     async def _current_token(self) -> str:
-        """Returns the OAuth access token, after renewing it if it has expired."""
+        """Returns the OAuth access token, after renewing it if it has expired. Those who have waited for a renewal
+        share its error."""
+        earlier_error = self._renewal_error
         async with self._renewing:
-            if time.time() >= self._expires:
+            if time.time() < self._expires:
+                return self._token
+            if self._renewal_error is not None and self._renewal_error is not earlier_error:
+                raise self._renewal_error.with_traceback(None)
+            try:
                 await self._renew_token()
+            except ServiceError as error:
+                self._renewal_error = error
+                raise
             return self._token
 
     async def _renew_token(self) -> None:
@@ -86,9 +102,11 @@ class FCM:
             "assertion": encode_jwt(claims, self._key),
         }
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        answer = await self._client.post(self._token_url, headers, urlencode(form).encode(), device=None)
+        answer = await self._client.post(self._token_url, headers, urlencode(form).encode())
         if answer.status != 200:
-            raise Refused(f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {answer}")
+            raise Refused(
+                f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {answer}", Scope.SERVICE
+            )
         granted = answer.json
         self._token = granted["access_token"]
         # renewed five minutes early, so that none expires in transit.

@@ -57,10 +57,7 @@ class InFlight(models.Model):
 
 
 class Withdrawn(models.Model):
-    """A notification that was withdrawn or replaced at the time ``at``. Older copies in the queue are not sent.
-
-    A row with an empty ``user`` instead records that the push service ``identity`` is paused until ``at``, so that
-    all workers share the pause."""
+    """A notification that was withdrawn or replaced at the time ``at``. Older copies in the queue are not sent."""
 
     user = models.CharField(max_length=64, db_index=True)
     identity = models.CharField(max_length=32, db_index=True)

@@ -21,7 +21,7 @@ from django.utils.http import urlsafe_base64_encode
 from postroom import queue_json_publish_many
 from postroom.processors.users import id_of
 
-from .queues import Notification, Push, pushes
+from .queues import MAX_SINGLE_USERS, Notification, Push, pushes
 
 __all__ = ["Notification", "push", "withdraw"]
 
@@ -108,9 +108,9 @@ def _publish(users: Any, identity: str, notification: Notification | None, has_t
     several = isinstance(users, Iterable) and not isinstance(users, str) and not hasattr(users, "pk")
     names = [id_of(user) for user in (users if several else [users])]
     groups = [names[start : start + MAX_USERS_PER_EVENT] for start in range(0, len(names), MAX_USERS_PER_EVENT)]
-    queue_json_publish_many(
-        pushes, [Push(group, identity, notification, has_tag=has_tag, sent=time.time()) for group in groups]
-    )
+    is_bulk = len(names) > MAX_SINGLE_USERS
+    events = [Push(group, identity, notification, has_tag, sent=time.time(), is_bulk=is_bulk) for group in groups]
+    queue_json_publish_many(pushes, events, urgent=not is_bulk)
 
 
 def _notification_id(tag: str) -> str:

@@ -4,6 +4,9 @@ from dataclasses import dataclass, field
 
 from postroom import Queue
 
+MAX_SINGLE_USERS = 20
+"""A push to more users is an announcement."""
+
 
 @dataclass(frozen=True)
 class Notification:
@@ -29,13 +32,16 @@ class Push:
     ``notification`` is None, the notification with this id is withdrawn.
 
     ``has_tag`` is false if the id is random, so that nothing can replace the notification. ``sent`` orders those of
-    one tag, independently of how precisely the broker keeps times. Events of earlier releases have neither."""
+    one tag, independently of how precisely the broker keeps times. Events of earlier releases have neither.
+
+    ``is_bulk`` says that it is part of an announcement, however few users it has."""
 
     users: list[str]
     id: str
     notification: Notification | None
     has_tag: bool = field(default=True, compare=False)
     sent: float | None = field(default=None, compare=False)
+    is_bulk: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)

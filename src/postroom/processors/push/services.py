@@ -1,12 +1,11 @@
 """Dispatches each notification to the push service of its device."""
 
-import asyncio
-from collections.abc import Iterable
-
 from .apns import APNs
 from .browsers import Browsers
 from .client import PushClient
+from .devices import service_of
 from .fcm import FCM
+from .gate import Gate
 from .models import Device, Kind
 from .queues import DevicePush
 
@@ -27,19 +26,16 @@ class Services:
     def __init__(self) -> None:
         self.client = PushClient()
         self._services: dict[type[Service], Service] = {}
+        self._gates: dict[str, Gate] = {}
 
-    async def send_all(self, pushes: Iterable[tuple[Device, DevicePush, int]]) -> list[Exception | None]:
-        """Sends each (device, push, lifetime in seconds) concurrently. Returns, in the same order, the exception that
-        each raised, or None if it succeeded."""
-        await self.client.reset_failed_pool()
-        return await asyncio.gather(*(self._send(device, push, lifetime) for device, push, lifetime in pushes))
-
-    async def _send(self, device: Device, push: DevicePush, lifetime: int) -> Exception | None:
-        kind = SERVICE_CLASSES[device.kind]
-        try:
+    async def send(self, event_id: str, device: Device, push: DevicePush, lifetime: int) -> None:
+        """Sends to the device, whose service stores the notification for ``lifetime`` seconds. Raises Gone, and what
+        ``Gate.admit`` raises."""
+        name = service_of(device)
+        if name not in self._gates:
+            self._gates[name] = Gate(name)
+        async with self._gates[name].admit(event_id, device.pk):
+            kind = SERVICE_CLASSES[device.kind]
             if kind not in self._services:
                 self._services[kind] = kind(self.client)
             await self._services[kind].send(device, push, lifetime)
-        except Exception as error:  # noqa: BLE001 - it is the outcome of this event
-            return error
-        return None

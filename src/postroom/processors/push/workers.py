@@ -1,144 +1,155 @@
-"""Sends notifications to devices."""
+"""The handlers that send single pushes, fan out announcements, and retry each device."""
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections import defaultdict
+from dataclasses import replace
+from typing import Final
 
-from django.core.exceptions import ImproperlyConfigured
+from asgiref.sync import sync_to_async
 
-from postroom import (
-    BatchWorker,
-    Drop,
-    Event,
-    Retry,
-    assign_queue,
-    current_event,
-    current_events,
-    queue_json_publish_many,
-)
-from postroom.django.toolkit import on_primary, postroom_database
+from postroom import Retry, Worker, aqueue_json_publish, assign_queue, current_event, queue_json_publish_many
+from postroom.django.toolkit import Outage, on_primary, postroom_database
+from postroom.extend import current
+from postroom.processors.breaker import Paused
 
-from .answers import Gone
-from .breaker import MAX_PROBE_INTERVAL
-from .devices import deliverable_devices
-from .keep import NOTIFICATION_TTL
-from .models import Device, Kind, Withdrawn
-from .ordering import BADGE, BATCH_TIMEOUT, in_order, supersede
-from .queues import DevicePush, Push, device_pushes, pushes
-
-if TYPE_CHECKING:
-    from .services import Services
+from .devices import service_of
+from .models import Device, Kind
+from .ordering import BADGE, SEND_TIMEOUT, supersede
+from .queues import MAX_SINGLE_USERS, DevicePush, Push, device_pushes, pushes
+from .sender import Sender
 
 log = logging.getLogger("postroom")
 
-
-@assign_queue(pushes, timeout=60, once=True, using=postroom_database())
-def find_devices(event: Push) -> None:
-    """Fans a push out into one event per device, so that a retry for one device sends nothing twice to the others. A
-    withdrawal is not sent to browsers. It also records what the push supersedes."""
-    sent = event.sent or current_event().published
-    devices = on_primary(Device.objects).filter(user__in=event.users)
-    owners = devices.values_list("user", flat=True)  # nothing is stored about users who were forgotten meanwhile
-    if event.has_tag:
-        supersede(set(owners), event.id, sent)
-    if event.notification is not None and event.notification.badge is not None:
-        supersede(set(owners), BADGE, sent)
-    if event.notification is None:
-        devices = devices.exclude(kind=Kind.BROWSER)
-    keys = devices.values_list("pk", "user")
-    queue_json_publish_many(
-        device_pushes,
-        [
-            DevicePush(
-                device=key, user=user, id=event.id, sent=sent, notification=event.notification, has_tag=event.has_tag
-            )
-            for key, user in keys
-        ],
-    )
+CONCURRENCY: Final = 300
+"""The events of a queue that a worker has in progress. The requests to one service take at most a third."""
+MAX_FAN_OUT_WAIT: Final = 30.0
+"""Seconds for which a part of an announcement waits in the worker for the earlier parts."""
+MIN_DELAY: Final = 1.0
+DELAY_SHARE: Final = 0.1
+MAX_DELAY: Final = 900.0
+"""During an outage, a notification comes back after at least ``DELAY_SHARE`` of what it has waited, within these
+bounds in seconds."""
 
 
-@assign_queue(device_pushes, batch_size=100, batch_seconds=0.02, timeout=BATCH_TIMEOUT)
-class PushWorker(BatchWorker[DevicePush]):
-    """Sends to up to 100 devices concurrently."""
+@assign_queue(pushes, concurrency=CONCURRENCY, timeout=SEND_TIMEOUT)
+class PushWorker(Worker[Push]):
+    """Sends a single push at once, over connections that no announcement uses. A device for which that fails gets an
+    event of its own, as each device of an announcement does, so that its retries send nothing twice to the others."""
 
     def start(self) -> None:
-        self._loop = asyncio.Runner()
-        self._services: Services | None = None
-        self._outcomes: dict[str, Exception | None] = {}
+        self._sender = Sender()
+        self._fan_out_lock = asyncio.Lock()
 
-    def stop(self) -> None:
-        if self._services is not None:
-            self._loop.run(self._services.client.close())
-        self._loop.close()
+    async def stop(self) -> None:
+        await self._sender.close()
 
-    def consume_batch(self, events: list[DevicePush]) -> None:
-        """Sends the batch, and raises the first error if any device failed.
+    async def consume(self, event: Push) -> None:
+        event = replace(event, sent=event.sent or current_event().published)
+        if event.is_bulk or len(event.users) > MAX_SINGLE_USERS:
+            await self._fan_out(event)
+            return
+        with self._sender.database.in_use():
+            by_name = await self._sender.database.call(_address_all, event)
+            async with asyncio.TaskGroup() as tasks:
+                for name, payloads in by_name.items():
+                    for push in payloads:
+                        tasks.create_task(self._send(name, push))
 
-        Postroom then bisects the batch until each failed event is alone. Those calls send nothing again, because the
-        outcomes are remembered."""
-        metas = current_events()
-        if not all(meta.id in self._outcomes for meta in metas):
-            self._send(metas, events)
-        errors = [error for meta in metas if (error := self._outcomes[meta.id]) is not None]
-        if errors:
-            if len(metas) == 1:
-                del self._outcomes[metas[0].id]  # the next attempt sends again
-            raise errors[0]
+    async def _send(self, name: str, push: DevicePush) -> None:
+        try:
+            await self._sender.send(f"{current_event().id}/{push.device}", push)
+        except Exception as error:  # noqa: BLE001 - The device's own event is retried or buried.
+            log.debug("a device of user %s gets a job of its own: %s", push.user, error)
+            delay = 0.0
+            if isinstance(error, Retry):
+                delay = error.after
+            elif isinstance(error, Paused):
+                delay = error.seconds
+            await aqueue_json_publish(device_pushes, push, delay=delay, urgent=True, name=name)
 
-    def _send(self, metas: Sequence[Event], events: list[DevicePush]) -> None:
-        """Sends the events that are still deliverable, and stores each event's outcome in ``_outcomes``. Then shares
-        new pauses of services with other workers, and deletes the devices that no longer exist."""
-        if self._services is None:
-            self._services = _create_services()
-        now = time.time()
-        devices = deliverable_devices(event.device for event in events)  # checked now: events can wait for a day
-        outcomes: dict[str, Exception | None] = {}
-        deliverable = {}
-        lifetimes = {}
-        for meta, event in zip(metas, events, strict=True):
-            lifetimes[meta.id] = lifetime = int(event.sent + NOTIFICATION_TTL - now)
-            outcomes[meta.id] = None if lifetime > 0 else Drop("it is older than a day")
-            device = devices.get(event.device)
-            if lifetime > 0 and device is not None and device.user == event.user:  # it may have a new owner
-                deliverable[meta.id] = event
-        breakers = self._services.client.breakers
-        # Rows without a user hold the pauses that workers share: see ``Withdrawn``.
-        # Earlier releases stored longer pauses, after a single error.
-        rows = on_primary(Withdrawn.objects).filter(user="", at__range=(now, time.time() + MAX_PROBE_INTERVAL))
-        shared_pauses = dict(rows.order_by("at").values_list("identity", "at"))
-        for service, until in shared_pauses.items():
-            breakers[service].pause(until)
-        gone = []
-        with in_order(deliverable) as (ready, waiting):
-            for key in waiting:
-                outcomes[key] = Retry("an older notification with this tag is being sent to the device", after=1)
-            deliveries = [(devices[event.device], event, lifetimes[key]) for key, event in ready.items()]
-            errors = self._loop.run(self._services.send_all(deliveries))
-            for key, (device, _, _), error in zip(ready, deliveries, errors, strict=True):
-                if isinstance(error, Gone):
-                    log.info("a device of user %s (%s) is deleted: %s", device.user, device.kind, error)
-                    gone.append((device.pk, error.since))
-                else:
-                    outcomes[key] = error
-            self._outcomes = outcomes  # before anything else can fail
-        Withdrawn.objects.bulk_create(
-            Withdrawn(user="", identity=service, at=breaker.paused_until)
-            for service, breaker in breakers.items()
-            if breaker.paused_until > shared_pauses.get(service, now)
-        )
-        for pk, since in gone:
-            Device.objects.filter(pk=pk, registered__lte=since).delete()
+    async def _fan_out(self, event: Push) -> None:
+        """Fans out one event at a time, because each needs a database connection."""
+        try:
+            await asyncio.wait_for(self._fan_out_lock.acquire(), MAX_FAN_OUT_WAIT)
+        except TimeoutError:
+            raise Retry("it waits for the earlier parts of its announcement", after=MAX_FAN_OUT_WAIT) from None
+        try:
+            await sync_to_async(_publish_once)(event)
+        finally:
+            self._fan_out_lock.release()
 
 
-def _create_services() -> "Services":
-    """Creates the push clients. They are imported late, because they are slow to import and most processes never
-    send. Raises ImproperlyConfigured if their packages are missing."""
-    try:
-        from .services import Services
-    except ModuleNotFoundError as error:
-        raise ImproperlyConfigured(
-            f"notifications need further packages: pip install 'postroom[push]' ({error})"
-        ) from None
-    return Services()
+@assign_queue(device_pushes, concurrency=CONCURRENCY, timeout=SEND_TIMEOUT)
+class DevicePushWorker(Worker[DevicePush]):
+    """Sends to many devices concurrently. Each event ends as soon as its own request does."""
+
+    def start(self) -> None:
+        self._sender = Sender()
+
+    async def stop(self) -> None:
+        await self._sender.close()
+
+    async def consume(self, event: DevicePush) -> None:
+        """Raises Outage while the device's service is paused."""
+        try:
+            await self._sender.send(current_event().id, event)
+        except Paused as pause:
+            raise Outage(str(pause), after=_delay(pause), lasted=pause.outage_seconds) from pause.__cause__
+
+
+def _publish_once(event: Push) -> None:
+    """Publishes an event for each device. It records the running event as ``once=True`` does, so that a second
+    delivery does not repeat an announcement."""
+
+    def publish(new_indexes: list[int]) -> None:
+        if new_indexes:
+            for name, payloads in _address(event).items():
+                queue_json_publish_many(device_pushes, payloads, name=name)
+
+    database = current().database
+    assert database is not None
+    inbox = database.inbox(pushes.name, postroom_database())
+    inbox.start()
+    inbox.recording([current_event().id], publish)
+
+
+def _address_all(events: list[Push]) -> list[dict[str, list[DevicePush]]]:
+    return [_address(event) for event in events]
+
+
+def _address(event: Push) -> dict[str, list[DevicePush]]:
+    """Returns a payload for each device, by the name of its event, and records what the push supersedes. A withdrawal
+    is not sent to browsers."""
+    assert event.sent is not None
+    devices = list(on_primary(Device.objects).filter(user__in=event.users).only("user", "kind", "address"))
+    identities = []
+    if event.has_tag:
+        identities.append(event.id)
+    if event.notification is not None and event.notification.badge is not None:
+        identities.append(BADGE)
+    owners = {device.user for device in devices}  # nothing is stored about users who were forgotten meanwhile
+    supersede(owners, identities, event.sent)
+    by_name = defaultdict(list)
+    for device in devices:
+        if event.notification is not None or device.kind != Kind.BROWSER:
+            push = DevicePush(device.pk, device.user, event.id, event.sent, event.notification, event.has_tag)
+            by_name[_event_name(device)].append(push)
+    return by_name
+
+
+def _event_name(device: Device) -> str:
+    """Returns the name under which the list of problems follows the outages of the device's service. Browsers choose
+    their hosts, so only the domain counts."""
+    labels = service_of(device).split(".")
+    return ".".join(labels[-2:])
+
+
+def _delay(pause: Paused) -> float:
+    """Returns the seconds after which a notification that waits for its service comes back."""
+    first_failed = current_event().first_failed
+    waited = 0.0 if first_failed is None else time.time() - first_failed
+    delay = max(pause.seconds, MIN_DELAY, min(DELAY_SHARE * waited, MAX_DELAY))
+    return math.ceil(10 * delay) / 10  # for the log

@@ -1,6 +1,7 @@
 """Notifications through the queues ``push`` and ``push_devices``, to services that behave as the real ones."""
 
 import asyncio
+import itertools
 import json
 import logging
 import os
@@ -13,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -28,16 +30,17 @@ from django.utils.functional import SimpleLazyObject
 from django.utils.http import urlsafe_base64_decode as decode
 from django.utils.http import urlsafe_base64_encode as encode
 
-from postroom import queue_json_publish
-from postroom.processors import forget
-from postroom.processors.push import breaker, client, devices
+from postroom import Retry, queue_json_publish
+from postroom.processors import breaker, forget
+from postroom.processors.breaker import Paused
+from postroom.processors.push import client, devices
 from postroom.processors.push.answers import Later
 from postroom.processors.push.browsers import encrypt
 from postroom.processors.push.devices import register_apns, register_browser, register_fcm
 from postroom.processors.push.keep import expired
-from postroom.processors.push.models import Device, InFlight, Login, SwitchedOff, Withdrawn
+from postroom.processors.push.models import Device, InFlight, Login, SwitchedOff
 from postroom.processors.push.notifications import Notification, push, withdraw
-from postroom.processors.push.ordering import in_order
+from postroom.processors.push.ordering import begin_turns
 from postroom.processors.push.queues import DevicePush, device_pushes
 from postroom.processors.push.services import Services
 from postroom.testing import faults
@@ -85,7 +88,7 @@ def ada(services: PushServices) -> str:
 def test_each_kind_of_device_gets_its_own_format(ada: str, services: PushServices, postroom: Any) -> None:
     register_fcm("bob", "bobs-installation-id")
     push(ada, Notification("Grüße", "Lunch?", url="/lunch/", tag="channel:3"))
-    assert postroom.drain().done == 6
+    assert postroom.drain().done == 1
     push_by_address = {delivery.address: delivery for delivery in services.received}
     assert push_by_address.keys() == {IPHONE, TEST_IPHONE, ANDROID, OLD_ANDROID, BROWSER}
     assert len(services.received) == 5
@@ -139,7 +142,7 @@ def test_only_failing_devices_are_retried(ada: str, services: PushServices, post
     services.fault = fault
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
-    assert (drained.done, drained.retried, drained.failed) == (6, 1, 4)
+    assert (drained.done, drained.retried, drained.failed) == (4, 0, 2)
     assert asked == {IPHONE: 3, ANDROID: 2, BROWSER: 3, TEST_IPHONE: 1, OLD_ANDROID: 1}
     assert sorted(delivery.address for delivery in services.received) == sorted(asked)
 
@@ -148,7 +151,7 @@ def test_only_failing_devices_are_retried(ada: str, services: PushServices, post
 def test_retry_after_pauses_requests_to_the_service(
     services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the first batch of 100 devices may cause requests."""
+    """Only five devices, and the retry of the last one, may cause requests."""
     monkeypatch.setattr(device_pushes, "max_attempts", 2)
     asked = []
 
@@ -161,7 +164,7 @@ def test_retry_after_pauses_requests_to_the_service(
         register_apns(number, f"{number:064x}")
     push(range(120), Notification("Hello"))
     assert postroom.drain(raises=False).buried == 120
-    assert len(asked) <= 100
+    assert len(asked) <= 6
 
 
 @pytest.fixture
@@ -181,57 +184,44 @@ def advance(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
         (Reply(500, {"reason": "InternalServerError"}), 5),
         (Reply(429, {"reason": "TooManyProviderTokenUpdates"}), 1),
         (Reply(503, {"reason": "ServiceUnavailable"}, {"retry-after": "2000"}), 5),
+        (Reply(403, {"reason": "InvalidProviderToken"}), 1),
+        (Reply(400, {"reason": "DeviceTokenNotForTopic"}), 5),
     ],
 )
-def test_all_workers_leave_a_busy_service_alone(reply, failures_to_pause, services, postroom, monkeypatch, advance):
-    monkeypatch.setattr(device_pushes, "max_attempts", 1)
-    monkeypatch.setattr(breaker, "PROBE_INTERVAL", 60.0)
-    services.fault = lambda request: reply
-    for number in range(6):
-        register_apns(number, f"{number:064x}")
-    push(range(failures_to_pause), Notification("Hello"))
-    postroom.drain(raises=False)
-    services.fault = lambda request: None
-    push(5, Notification("During the pause"))  # another worker, as each drain has its own
-    postroom.drain(raises=False)
-    advance(60)
-    push(5, Notification("After it"))
-    postroom.drain()
-    assert [delivery.title for delivery in services.received] == ["After it"]
-
-
-@pytest.mark.medium
-def test_a_paused_service_is_probed(services, monkeypatch, advance):
-    monkeypatch.setattr(breaker, "PROBE_INTERVAL", 60.0)
+def test_a_paused_service_is_probed(reply, failures_to_pause, services, monkeypatch):
+    steps: list[float] = []
+    monkeypatch.setattr(breaker, "time", SimpleNamespace(monotonic=lambda: sum(steps)))
     for number in range(20):
         register_apns(number, f"{number:064x}")
-    pushes = [
-        (device, DevicePush(device.pk, device.user, "id", 0, Notification("Hi")), 60)
-        for device in Device.objects.all()
-    ]
-    broken, healthy = pushes[:5], pushes[5:]
-    errors = [Reply(500)] * 100
+    phones = list(Device.objects.all())
+    broken, healthy = phones[:failures_to_pause], phones[5:]
     sender = Services()
-    with asyncio.Runner() as loop:
+    event_ids = map(str, itertools.count())
 
-        def count_requests(batch, *, is_failing):
-            """Sends the batch. Each request is either received or uses up one of the errors."""
-            before = len(services.received) - len(errors)
-            services.fault = lambda request: errors.pop() if is_failing else None
-            loop.run(sender.send_all(batch))
-            return len(services.received) - len(errors) - before
+    async def send(device):
+        with suppress(Later, Paused, Retry):
+            await sender.send(next(event_ids), device, DevicePush(device.pk, "", "id", 0, Notification("Hi")), 60)
 
-        assert count_requests(broken, is_failing=True) == 5
-        assert count_requests(healthy, is_failing=True) == 0
-        advance(60)
-        assert count_requests(healthy, is_failing=True) == 1
-        advance(60)
-        assert count_requests(healthy, is_failing=False) == 15
-        assert count_requests(broken, is_failing=True) == 5
-        assert count_requests(healthy, is_failing=False) == 15, (
-            "devices that keep failing do not pause the service again"
-        )
-        loop.run(sender.client.close())
+    async def count_requests(batch, *, is_failing):
+        asked = []
+        services.fault = lambda request: asked.append(request) or (reply if is_failing else None)
+        await asyncio.gather(*map(send, batch))
+        return len(asked)
+
+    async def story():
+        assert await count_requests(broken, is_failing=True) == failures_to_pause
+        assert await count_requests(healthy, is_failing=True) == 0
+        steps.append(60)
+        assert await count_requests(healthy, is_failing=True) == 1
+        steps.append(60)
+        assert await count_requests(healthy, is_failing=False) == 1
+        assert await count_requests(healthy, is_failing=False) == 15
+        if reply.status >= 500:
+            assert await count_requests(broken, is_failing=True) == 5
+            assert await count_requests(healthy, is_failing=False) == 15, "they have failed before"
+        await sender.client.close()
+
+    asyncio.run(story())
 
 
 @pytest.mark.medium
@@ -263,26 +253,31 @@ def test_each_device_ends_with_the_newest_whatever_another_answers(seed, service
         if draw.random() < 0.6:
             with suppress(Later):
                 postroom.drain()
-            assert not Withdrawn.objects.filter(user="").exists()
             assert_newest("bob")
     assert postroom.drain(raises=False).buried == 0
     assert_newest("ada")
     assert_newest("bob")
     assert not InFlight.objects.exists()
-    assert Withdrawn.objects.count() == 2 * (len(newest) + 1)
 
 
 @pytest.mark.databases("sqlite", "postgres")
 def test_a_newer_notification_waits_for_an_older_one_in_flight(db, advance):
-    def batch(sent, *keys):
-        return {str(key): DevicePush(key, "ada", "id", sent, Notification("Hello")) for key in keys}
+    def must_wait(sent, *keys):
+        turns = begin_turns([DevicePush(key, "ada", "id", sent, Notification("Hello")) for key in keys])
+        return [turn.must_wait for turn in turns]
 
-    with in_order(batch(1, 7)):
-        with in_order(batch(2, 7, 8)) as (ready, waiting):
-            assert (list(ready), waiting) == (["8"], ["7"])
-        advance(121)  # the first worker was killed
-        with in_order(batch(2, 7)) as (ready, waiting):
-            assert (list(ready), waiting) == (["7"], [])
+    assert must_wait(1, 7) == [False]
+    assert must_wait(2, 7, 8) == [True, False]
+    advance(121)  # the first worker was killed
+    assert must_wait(2, 7) == [False]
+
+
+def test_an_announcement_that_is_delivered_twice_is_fanned_out_once(services, postroom):
+    register_apns(0, IPHONE)
+    push(range(50), Notification("Hello"))
+    with faults(twice=1.0):
+        postroom.drain("push")
+    assert len(postroom.published("push_devices")) == 1
 
 
 @pytest.mark.medium
@@ -304,7 +299,6 @@ def test_retry_after_zero_does_not_pause_the_service(services: PushServices, pos
     push("ada", Notification("Hello"))
     postroom.drain(raises=False)
     assert len(services.received) == 1
-    assert not Withdrawn.objects.filter(user="").exists()
 
 
 def test_a_short_pause_is_not_a_failed_attempt(services: PushServices, postroom: Any) -> None:
@@ -338,8 +332,6 @@ def _firebase(status: int, code: str, message: str = "no") -> Reply:
 @pytest.mark.parametrize(
     ("address", "reply"),
     [
-        (IPHONE, Reply(400, {"reason": "DeviceTokenNotForTopic"})),
-        (ANDROID, _firebase(403, "SENDER_ID_MISMATCH")),
         (ANDROID, _firebase(400, "INVALID_ARGUMENT", "Invalid value at 'message.data'")),
         (BROWSER, Reply(413, {"errno": 104})),
         (IPHONE, Reply(400, {"reason": "BadCollapseId"})),
@@ -362,9 +354,29 @@ def test_a_permanent_refusal_is_buried_without_a_retry(
     services.fault = fault
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
-    assert (drained.done, drained.buried) == (5, 1)
-    assert asked[address] == 1
+    assert (drained.done, drained.failed, drained.buried) == (1, 0, 1)
+    assert asked[address] == 2, "by the push, and by the device's own event"
     assert Device.objects.count() == 5, "the settings may be wrong"
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("register", "reply"),
+    [
+        (register_apns, Reply(400, {"reason": "DeviceTokenNotForTopic"})),
+        (register_fcm, _firebase(403, "SENDER_ID_MISMATCH")),
+    ],
+)
+@pytest.mark.parametrize("users", [["ada", "bob"], ["ada", "bob", *range(30)]], ids=["single", "announcement"])
+def test_a_device_of_another_app_is_buried_if_others_work(register, reply, users, services, postroom):
+    register("ada", IPHONE)
+    register("bob", TEST_IPHONE)
+    services.fault = lambda request: reply if request.host != GOOGLE_LOGIN and request.address == IPHONE else None
+    push(users, Notification("Hello"))
+    drained = postroom.drain(raises=False)
+    assert drained.buried == 1
+    assert drained.failed <= 1
+    assert [delivery.address for delivery in services.received] == [TEST_IPHONE]
 
 
 @pytest.mark.medium
@@ -372,13 +384,12 @@ def test_a_silent_service_does_not_stop_the_others(
     ada: str, services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(client.TIMEOUTS, "read", 0.5)
-    monkeypatch.setattr(client, "UNREACHABLE_PAUSE", 0.0)  # retries come at once here
     silent = [Reply(silent=True)] * 3
     services.fault = lambda request: silent.pop() if request.host == MOZILLA and silent else None
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
-    assert drained.done == 6
-    assert drained.failed >= 3
+    assert drained.buried == 0
+    assert drained.failed >= 2
     # On a busy machine another service may exceed this short timeout too, and then gets its notification again.
     assert len({delivery.address for delivery in services.received}) == 5
 
@@ -408,7 +419,7 @@ def test_lost_connections_do_not_exhaust_the_pool(services: PushServices, postro
     services.fault = lambda request: left.pop() if left else None
     register_apns("ada", IPHONE)
     push("ada", Notification("Hello"))
-    assert postroom.drain(raises=False).failed == 30
+    assert postroom.drain(raises=False).failed == 29
     assert len({delivery.id for delivery in services.received}) == 1
 
 
@@ -437,7 +448,7 @@ def test_devices_that_are_gone_are_deleted(ada: str, services: PushServices, pos
     }
     services.fault = lambda request: None if request.host == GOOGLE_LOGIN else answers[request.address]
     push(ada, Notification("Hello"))
-    assert postroom.drain().done == 6
+    assert postroom.drain().done == 1
     assert not Device.objects.exists()
 
 
@@ -480,7 +491,7 @@ def test_tokens_are_renewed(ada: str, services: PushServices, postroom: Any, mon
     before = services.logins
     services.fault = fault
     push(users, Notification("Hello"))
-    assert postroom.drain().done == 11
+    assert postroom.drain().done == 1
     assert len(services.received) == 10
     assert services.logins == before + 2
     assert len(services.apple_tokens | expired) == 2
@@ -490,7 +501,7 @@ def test_tokens_are_renewed(ada: str, services: PushServices, postroom: Any, mon
 def test_long_texts_are_cut(ada: str, services: PushServices, postroom: Any) -> None:
     url = "/" + "x" * 999
     push(ada, Notification("💌" * 1000, "\x01é\n" + "💌" * 5000, url=url, tag="💌" * 100))
-    assert postroom.drain().done == 6
+    assert postroom.drain().done == 1
     contents = {delivery.address: delivery.content for delivery in services.received}
     assert len(contents) == 5
     assert contents[BROWSER]["title"] == "💌" * 99 + "…"
@@ -504,7 +515,7 @@ def test_long_texts_are_cut(ada: str, services: PushServices, postroom: Any) -> 
 def test_badge_and_data_fit_every_service(badge, ada, services, postroom):
     data = {"thread": "é" * 993}
     push(ada, Notification("💌" * 100, '💌"' * 250, url="/" * 1000, tag="💌" * 100, badge=badge, data=data))
-    assert postroom.drain().done == 6
+    assert postroom.drain().done == 1
     contents = {delivery.address: delivery.content for delivery in services.received}
     apple, android, browser = contents[IPHONE], contents[ANDROID], contents[BROWSER]
     assert (
@@ -536,9 +547,9 @@ def test_notifications_with_one_tag_share_an_id(ada: str, services: PushServices
 @pytest.mark.medium
 def test_withdraw_sends_a_withdrawal_to_the_devices(ada: str, services: PushServices, postroom: Any) -> None:
     push(ada, Notification("Hello", tag="channel:3"))
-    assert postroom.drain().done == 6
+    assert postroom.drain().done == 1
     withdraw(ada, "channel:3")
-    assert postroom.drain().done == 5
+    assert postroom.drain().done == 1
     shown = {delivery.id for delivery in services.received if delivery.title}
     contents = {delivery.address: delivery.content for delivery in services.received if not delivery.title}
     assert contents.keys() == {IPHONE, TEST_IPHONE, ANDROID, OLD_ANDROID}
@@ -706,13 +717,13 @@ def test_a_subscription_for_another_key_is_not_used(
     """A new key invalidates the subscription. The browser subscribes again on its next visit."""
     settings.SECRET_KEY = "another"
     push(ada, Notification("Hello"))
-    assert postroom.drain().done == 6
+    assert postroom.drain().done == 1
     assert len(services.received) == 4
     settings.PUSH_VAPID_KEY = "yfWPiYE-n46HLnH0KqZOF1fJJU3MYrct3AELtAQ-oRw"
     register_browser(ada, services.subscription("ada"))
     settings.SECRET_KEY = "yet another"
     push(ada, Notification("Hello"))
-    assert postroom.drain().done == 6
+    assert postroom.drain().done == 1
     assert len(services.received) == 9
 
 
@@ -723,7 +734,7 @@ def test_wrong_settings_are_reported(ada: str, services: PushServices, postroom:
     settings.PUSH_FCM_ACCOUNT = None
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
-    assert (drained.done, drained.buried) == (2, 4)
+    assert (drained.done, drained.buried) == (1, 4)
     assert [delivery.address for delivery in services.received] == [BROWSER]
     push(ada, Notification("Hello"))
     with pytest.raises(Exception, match=r"InvalidProviderToken|PUSH_FCM_ACCOUNT is not set"):

@@ -1,0 +1,74 @@
+"""Lets hundreds of concurrent events share one database connection, and their queries."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db import Error, close_old_connections
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+BatchFunction = Callable[[list[A]], Sequence[R]]
+"""A synchronous function that returns a result for each of its arguments."""
+
+
+class Batcher:
+    """Calls functions on one thread. Arguments that arrive during a call form the next batch. An instance belongs to
+    one event loop."""
+
+    def __init__(self) -> None:
+        self._waiting: defaultdict[BatchFunction[Any, Any], dict[asyncio.Future[Any], Any]] = defaultdict(dict)
+        self._has_work = asyncio.Event()
+        self._users = 0
+        self._task: asyncio.Task[None]
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Surrounds an event. The thread and its connection are given up when the last event has ended."""
+        if not self._users:
+            self._task = asyncio.create_task(self._serve())
+        self._users += 1
+        try:
+            yield
+        finally:
+            self._users -= 1
+            if not self._users:
+                self._task.cancel()
+
+    async def call(self, function: BatchFunction[A, R], argument: A) -> R:
+        """Returns the function's result for this argument. Raises what the function raises for the batch."""
+        future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+        self._waiting[function][future] = argument
+        self._has_work.set()
+        return await future
+
+    async def _serve(self) -> None:
+        while await self._has_work.wait():
+            self._has_work.clear()
+            for function in list(self._waiting):
+                await _run_batch(function, self._waiting.pop(function))
+
+
+async def _run_batch(function: BatchFunction[A, R], batch: dict[asyncio.Future[R], A]) -> None:
+    try:
+        results = await sync_to_async(_call)(function, list(batch.values()))
+    except Exception as error:  # noqa: BLE001 - The events of the batch raise it.
+        for future in batch:
+            if not future.cancelled():
+                future.set_exception(error)
+        return
+    for future, result in zip(batch, results, strict=True):
+        if not future.cancelled():
+            future.set_result(result)
+
+
+def _call(function: BatchFunction[A, R], arguments: list[A]) -> Sequence[R]:
+    try:
+        return function(arguments)
+    except Error:
+        close_old_connections()  # A busy worker would otherwise keep a broken connection.
+        raise
