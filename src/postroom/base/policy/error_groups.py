@@ -24,7 +24,7 @@ _CLASS: Final = r"""(?ix)
     | [\w.]*(?:operational|integrity|programming|internal|database|data)error:\ \(\d{4},
     | [a-z_][\w.]*(?=:\ |$)
 """
-# The codes of an SMTP reply, or the address of a failed connection. Outside of a quoted text, they are no user's data.
+# The codes of an SMTP reply, or the address of a failed connection. Outside of a quotation, they are no user's data.
 _ABOUT_THE_SERVER: Final = r"""(?x) ^[^'"“„«]*? (
       (?<!\S)[45]\d\d\ [45]\.\d{1,3}\.\d{1,3}\b
     | (?<=refused\ it:\ )[45]\d\d\b

@@ -5,7 +5,6 @@ Such a refusal may be a limit of the account, in words that no rule knows. Only 
 import math
 import threading
 from collections import OrderedDict
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
@@ -32,25 +31,15 @@ class Verdict(Enum):
     """Mail after mail is refused."""
 
 
-@dataclass
-class _Doubt:
-    """A mail that was refused. ``refusals`` counts those since it was singled out."""
-
-    refused_at: float
-    refusals: int = 0
-
-
 class Evidence:
     """The refusals and successes of one mailer in this process. Any thread may use it. Times are monotonic."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._doubts: OrderedDict[str, _Doubt] = OrderedDict()
+        self._doubts: OrderedDict[str, int] = OrderedDict()  # the confirmations of each refused mail
         self._streak = 0  # the mails that were first refused since the last success
         self._witnesses = 0  # the mails that were accepted since a mail was last refused for the first time
         self._first_refusal_at = -math.inf  # of the latest such mail
-        self._account_refused_at = -math.inf
-        self._mail_passed_at = -math.inf
         self._recovered_at = -math.inf
 
     def has_limit(self, now: float) -> bool:
@@ -70,31 +59,26 @@ class Evidence:
                 return
             self._streak = 0
             self._witnesses += 1
-            if self._witnesses >= WITNESSES:
-                self._mail_passed_at = max(self._mail_passed_at, began_at)
 
     def record_refusal(self, event_id: str, now: float) -> Verdict:
         """Records an unexplained refusal, and returns what is known about it."""
         with self._lock:
-            doubt = self._doubts.get(event_id) or self._add_doubt(event_id, now)
+            if event_id not in self._doubts:
+                self._add_doubt(event_id, now)
             if self.has_streak():
-                self._account_refused_at = now
                 return Verdict.ACCOUNT
-            has_other_mail_passed = self._mail_passed_at > max(doubt.refused_at, self._account_refused_at)
-            if not has_other_mail_passed or self.has_limit(now):
-                doubt.refusals = 0
+            if self._witnesses < WITNESSES or self.has_limit(now):
                 return Verdict.UNDECIDED
-            doubt.refusals += 1
-            if doubt.refusals < CONFIRMATIONS:
+            self._doubts[event_id] += 1
+            if self._doubts[event_id] < CONFIRMATIONS:
                 return Verdict.SINGLED_OUT
             del self._doubts[event_id]
             return Verdict.REFUSED
 
-    def _add_doubt(self, event_id: str, now: float) -> _Doubt:
+    def _add_doubt(self, event_id: str, now: float) -> None:
         if len(self._doubts) >= MAX_DOUBTS:
             self._doubts.popitem(last=False)
-        self._doubts[event_id] = _Doubt(now)
+        self._doubts[event_id] = 0
         self._streak += 1
         self._witnesses = 0
         self._first_refusal_at = now
-        return self._doubts[event_id]

@@ -93,7 +93,7 @@ def unknown_refusal() -> Exception:
     )
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(40), 250])
 def test_no_mail_is_buried_for_a_limit_in_unknown_words(site, seed):
     random.seed(seed)
     refusal = unknown_refusal()
