@@ -4,7 +4,7 @@ Such a refusal may be a limit of the account, in words that no rule knows. Only 
 
 import math
 import threading
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from enum import Enum, auto
 from typing import Final
 
@@ -38,8 +38,8 @@ class Evidence:
         self._lock = threading.Lock()
         self._doubts: OrderedDict[str, int] = OrderedDict()  # the confirmations of each refused mail
         self._streak = 0  # the mails that were first refused since the last success
-        self._witnesses = 0  # the mails that were accepted since a mail was last refused for the first time
-        self._first_refusal_at = -math.inf  # of the latest such mail
+        self._witnesses: deque[float] = deque(maxlen=WITNESSES)  # when the latest accepted mails began
+        self._first_refusal_at = -math.inf  # the latest first failure of a refused mail, in any worker
         self._recovered_at = -math.inf
 
     def has_limit(self, now: float) -> bool:
@@ -50,7 +50,7 @@ class Evidence:
         """Returns whether mail after mail has been refused since the last success."""
         return self._streak >= MAX_STREAK
 
-    def record_success(self, event_id: str, began_at: float) -> None:
+    def record_success(self, event_id: str, began_at: float, waited: float) -> None:
         """Records that the provider has accepted a mail whose transmission began at ``began_at``."""
         with self._lock:
             if self._doubts.pop(event_id, None) is not None:
@@ -58,16 +58,20 @@ class Evidence:
             if began_at < self._first_refusal_at:  # It may have been the last one within a limit.
                 return
             self._streak = 0
-            self._witnesses += 1
+            if waited:  # It may have been refused by a limit, in another worker.
+                self._witnesses.clear()
+            else:
+                self._witnesses.append(began_at)
 
-    def record_refusal(self, event_id: str, now: float) -> Verdict:
-        """Records an unexplained refusal, and returns what is known about it."""
+    def record_refusal(self, event_id: str, now: float, waited: float) -> Verdict:
+        """Records the refusal of a mail that first failed ``waited`` seconds ago, and returns what is known."""
         with self._lock:
             if event_id not in self._doubts:
-                self._add_doubt(event_id, now)
+                self._add_doubt(event_id, now - waited)
             if self.has_streak():
                 return Verdict.ACCOUNT
-            if self._witnesses < WITNESSES or self.has_limit(now):
+            witnesses = sum(began_at > self._first_refusal_at for began_at in self._witnesses)
+            if witnesses < WITNESSES or self.has_limit(now):
                 return Verdict.UNDECIDED
             self._doubts[event_id] += 1
             if self._doubts[event_id] < CONFIRMATIONS:
@@ -75,10 +79,9 @@ class Evidence:
             del self._doubts[event_id]
             return Verdict.REFUSED
 
-    def _add_doubt(self, event_id: str, now: float) -> None:
+    def _add_doubt(self, event_id: str, first_failed_at: float) -> None:
         if len(self._doubts) >= MAX_DOUBTS:
             self._doubts.popitem(last=False)
         self._doubts[event_id] = 0
         self._streak += 1
-        self._witnesses = 0
-        self._first_refusal_at = now
+        self._first_refusal_at = max(self._first_refusal_at, first_failed_at)

@@ -161,7 +161,7 @@ class Mailer:
 
     def _record_success(self, attempt: _Attempt, began_at: float) -> None:
         for evidence in self._evidence.values():
-            evidence.record_success(attempt.event_id, began_at)
+            evidence.record_success(attempt.event_id, began_at, attempt.waited)
         is_streak_over = not any(evidence.has_streak() for evidence in self._evidence.values())
         if self._presumed_outage is not None and is_streak_over:
             self._presumed_outage = None
@@ -171,7 +171,7 @@ class Mailer:
         """Handles a refusal that may concern this mail or the account."""
         now = time.monotonic()
         evidence = self._evidence[failure.cause]
-        verdict = evidence.record_refusal(attempt.event_id, now)
+        verdict = evidence.record_refusal(attempt.event_id, now, attempt.waited)
         has_limit = evidence.has_limit(now)
         if _is_overdue(failure, attempt.waited) and not has_limit:
             _refuse(failure, error)
