@@ -186,7 +186,7 @@ def test_a_shared_failure_is_charged_to_the_service(site, kind, host, reply, wor
     eventually(lambda: "the notifications for" in site.here.log(), site.here.log)
     assert site.time_a_single_push("Message") < PROMPT
     eventually(lambda: words in site.problems(), site.problems, 40)
-    assert asked[host] <= (5 if host == GOOGLE_LOGIN else 100), "the requests that were on their way, and probes"
+    assert asked[host] <= (5 if host == GOOGLE_LOGIN else 115), "100 on their way, four more until the pause, probes"
     site.services.fault = lambda request: None
     site.wait_for("News", 200)
     log = site.stop()

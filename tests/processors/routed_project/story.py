@@ -184,7 +184,7 @@ class Story(PostroomMixin, unittest.TestCase):
             self.request("post", "/push/", services.subscription("ada"), content_type="application/json")
             assert not json.loads(self.request("get", "/push/"))["renew"]
             for title in ("Lunch?", "Dinner?"):
-                push(self.ada, Notification(title, tag="meal"))
+                push([self.ada, *map(str, range(-30, 0))], Notification(title, tag="meal"))
             self.drain()
             assert [received.title for received in services.received] == ["Dinner?", "Dinner?"]
             devices.switch_off(self.ada)

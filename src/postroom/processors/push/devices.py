@@ -114,8 +114,8 @@ def check_endpoint(endpoint: str) -> None:
 def service_of(device: Device) -> str:
     """Returns the name of the device's push service. For a browser, that is the host."""
     if device.kind == Kind.BROWSER:
-        return urlsplit(device.address).netloc
-    return device.kind
+        return urlsplit(str(device.address)).netloc
+    return str(device.kind)
 
 
 def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:

@@ -86,10 +86,10 @@ def _read_times(
         device__in={mark.device for mark in own_marks}, expires__gt=time.time()
     )
     # Both tables are read in one statement, whose rows have either a user or a device.
-    superseded = superseded.values("user", "identity").annotate(key=Value(None, BigIntegerField()), time=Max("at"))
+    latest = superseded.values("user", "identity").annotate(key=Value(None, BigIntegerField()), time=Max("at"))
     in_flight = in_flight.exclude(batch__in=[mark.batch for mark in own_marks])
     in_flight = in_flight.annotate(owner=Value(""), name=F("identity"), key=F("device"), time=F("sent"))
-    rows = superseded.values_list("user", "identity", "key", "time").union(
+    rows = latest.values_list("user", "identity", "key", "time").union(
         in_flight.values_list("owner", "name", "key", "time"), all=True
     )
     newest = {}

@@ -47,7 +47,8 @@ class Push:
 @dataclass(frozen=True)
 class DevicePush:
     """A ``Push`` for one device. ``device`` is the primary key of a ``Device``, and nothing is sent if that no longer
-    belongs to ``user``. ``sent`` is when the application sent it, in seconds since the epoch."""
+    belongs to ``user``. ``sent`` is when the application sent it, in seconds since the epoch. ``refusal`` is the
+    reason if the service has already refused it for good, so that the event only becomes a dead letter."""
 
     device: int
     user: str
@@ -55,6 +56,7 @@ class DevicePush:
     sent: float
     notification: Notification | None
     has_tag: bool = True
+    refusal: str = field(default="", compare=False)
 
 
 pushes = Queue("push", Push)

@@ -10,7 +10,7 @@ from typing import Final
 
 from asgiref.sync import sync_to_async
 
-from postroom import Retry, Worker, aqueue_json_publish, assign_queue, current_event, queue_json_publish_many
+from postroom import Bury, Retry, Worker, aqueue_json_publish, assign_queue, current_event, queue_json_publish_many
 from postroom.django.toolkit import Outage, on_primary, postroom_database
 from postroom.extend import current
 from postroom.processors.breaker import Paused
@@ -27,6 +27,8 @@ CONCURRENCY: Final = 300
 """The events of a queue that a worker has in progress. The requests to one service take at most a third."""
 MAX_FAN_OUT_WAIT: Final = 30.0
 """Seconds for which a part of an announcement waits in the worker for the earlier parts."""
+MAX_REFUSAL_AGE: Final = 60.0
+"""Seconds after which a refused notification is tried again, because somebody may have requeued its dead letter."""
 MIN_DELAY: Final = 1.0
 DELAY_SHARE: Final = 0.1
 MAX_DELAY: Final = 900.0
@@ -68,6 +70,8 @@ class PushWorker(Worker[Push]):
                 delay = error.after
             elif isinstance(error, Paused):
                 delay = error.seconds
+            elif isinstance(error, Bury):
+                push = replace(push, refusal=str(error))
             await aqueue_json_publish(device_pushes, push, delay=delay, urgent=True, name=name)
 
     async def _fan_out(self, event: Push) -> None:
@@ -94,6 +98,8 @@ class DevicePushWorker(Worker[DevicePush]):
 
     async def consume(self, event: DevicePush) -> None:
         """Raises Outage while the device's service is paused."""
+        if event.refusal and current_event().age < MAX_REFUSAL_AGE:
+            raise Bury(event.refusal)
         try:
             await self._sender.send(current_event().id, event)
         except Paused as pause:

@@ -355,7 +355,7 @@ def test_a_permanent_refusal_is_buried_without_a_retry(
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
     assert (drained.done, drained.failed, drained.buried) == (1, 0, 1)
-    assert asked[address] == 2, "by the push, and by the device's own event"
+    assert asked[address] == 1
     assert Device.objects.count() == 5, "the settings may be wrong"
 
 
@@ -367,15 +367,15 @@ def test_a_permanent_refusal_is_buried_without_a_retry(
         (register_fcm, _firebase(403, "SENDER_ID_MISMATCH")),
     ],
 )
-@pytest.mark.parametrize("users", [["ada", "bob"], ["ada", "bob", *range(30)]], ids=["single", "announcement"])
+@pytest.mark.parametrize("users", [[], list(range(30))], ids=["single", "announcement"])
 def test_a_device_of_another_app_is_buried_if_others_work(register, reply, users, services, postroom):
     register("ada", IPHONE)
     register("bob", TEST_IPHONE)
     services.fault = lambda request: reply if request.host != GOOGLE_LOGIN and request.address == IPHONE else None
-    push(users, Notification("Hello"))
+    for user in ("bob", "ada"):
+        push([user, *users], Notification("Hello"))
     drained = postroom.drain(raises=False)
-    assert drained.buried == 1
-    assert drained.failed <= 1
+    assert (drained.buried, drained.failed) == (1, 0)
     assert [delivery.address for delivery in services.received] == [TEST_IPHONE]
 
 
@@ -561,7 +561,7 @@ def test_withdraw_sends_a_withdrawal_to_the_devices(ada: str, services: PushServ
 @pytest.mark.medium
 def test_a_withdrawn_notification_is_not_sent(ada: str, services: PushServices, postroom: Any) -> None:
     """A notification may still wait when it is withdrawn, as after an outage of a push service."""
-    push([ada, "bob"], Notification("Old", tag="channel:3"))
+    push([ada, *range(30)], Notification("Old", tag="channel:3"))
     withdraw(ada, "channel:3")
     postroom.drain()
     push(ada, Notification("New", tag="channel:3"))
