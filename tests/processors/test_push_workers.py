@@ -205,7 +205,7 @@ def test_two_workers_leave_each_device_with_the_newest(site):
         titles = [int(each.title) for each in site.services.received if each.address == f"{number:064x}"]
         assert titles == sorted(titles)
     with closing(sqlite3.connect(site.here.folder / "site.db")) as database:
-        assert not database.execute("SELECT * FROM postroom_push_in_flight").fetchall()
+        assert not database.execute("SELECT * FROM push_in_flight").fetchall()
 
 
 @pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True)
