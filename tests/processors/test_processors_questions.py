@@ -191,6 +191,10 @@ def errors_are_stored_while_a_mail_about_them_is_slow(shop):
 
 def all_occurrences_of_an_error_are_counted(shop):
     message = "The shelf is empty"
+    shop.call("end_pause_between_error_mails")
+    shop.call("report_error", message)
+    # The notification locks the row too, and would pass for the second worker.
+    shop.until(lambda: any(message.encode() in mail.content for mail in shop.mail_server.received), "no mail is sent")
     check_that_both_workers_count(
         shop, "error_kind", lambda: shop.call("report_error", message), lambda: shop.call("count_errors", message)
     )
