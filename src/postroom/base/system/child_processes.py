@@ -4,15 +4,12 @@ Postroom's commands must work whichever program starts them. And a program that 
 by how Postroom has set up the handler's process.
 """
 
-import logging
 import os
 import signal
 import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
-
-log = logging.getLogger("postroom")
 
 PYTHONPATH_BEFORE: Final = "POSTROOM_PYTHONPATH_BEFORE"
 """The environment variable that saves the user's PYTHONPATH while a process of Postroom's runs with another one."""
@@ -69,7 +66,9 @@ def stop_signals() -> list[signal.Signals]:
     starts those again that cannot reload. Under ``nohup``, that signal stays ignored, and this function logs so."""
     numbers = [signal.SIGTERM, signal.SIGINT]
     if ignores_sighup():
-        log.info(SIGHUP_IGNORED_MESSAGE)
+        import logging  # --help does without
+
+        logging.getLogger("postroom").info(SIGHUP_IGNORED_MESSAGE)
     else:
         numbers.append(signal.SIGHUP)
     return numbers
