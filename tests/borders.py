@@ -25,8 +25,12 @@ PARTS = (
 )
 """The features and integrations. A module belongs to the first one that contains it."""
 APPS = "processors"
-MAY_EXTEND = ("processors.erasing", "processors.tasks")
-"""The extension of the apps, and the backend for Django's tasks, which declares work as ``@job`` does."""
+MAY_EXTEND = {
+    "processors.erasing": "it is the extension of the apps",
+    "processors.tasks": "it declares work as @job does",
+    "processors.mailings": "only the attempt has the name of a job on a shared queue",
+    "processors.push.workers": "once=True would keep a transaction open while a single push is sent",
+}
 OPEN_TO_TASKS = (
     "postroom.base.policy.retry_rule",
     "postroom.base.system.module_source",

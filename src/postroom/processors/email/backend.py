@@ -23,9 +23,9 @@ from django.utils.module_loading import import_string
 from postroom import current_events, queue_json_publish, queue_json_publish_many
 from postroom.django import toolkit
 from postroom.errors import PostroomError
+from postroom.processors.mailings import is_mailing
 
 from .attributes import extra_attributes, pack, strip_type_tags
-from .mailings import is_mailing
 from .queues import Mail, OutgoingAttachment, bulk_emails, emails
 from .sending import SMTP, backend_class, has_mailers, is_plain_smtp, mailer_alias
 from .smtp import address_of, render_for_smtp

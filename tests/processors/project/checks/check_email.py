@@ -31,7 +31,8 @@ from django.utils.safestring import SafeString
 from postroom import job
 from postroom.base.policy.retry import backoff
 from postroom.errors import WrongPayload
-from postroom.processors.email import keep, mail_refused, mail_sent, mailings, notifications
+from postroom.processors import mailings
+from postroom.processors.email import keep, mail_refused, mail_sent, notifications
 from postroom.processors.email.checks import check_backends
 from postroom.processors.email.keep import expired
 from postroom.processors.email.models import StoredMail, Unsubscribed
