@@ -142,6 +142,18 @@ def test_a_single_push_overtakes_an_announcement(site, command, workers):
     assert len(site.services.received) == 801
 
 
+def test_a_single_push_overtakes_a_loop_of_pushes(site):
+    site.register("apns", 1500)
+    site.run(f"register_apns('ada', {IPHONE!r})")
+    site.services.latency = 0.7
+    site.run("with transaction.atomic(): [push(user, Notification('News')) for user in range(1500)]")
+    site.run("django.core.signals.request_started.send(None)")
+    site.start()
+    site.wait_for("News", 100)
+    site.time_a_single_push("Message")
+    assert site.count("News") < 1000
+
+
 @SETUPS
 def test_a_silent_host_delays_no_other_service(site, command, workers):
     asked = []

@@ -1,11 +1,13 @@
-"""Recognizes a mailing that the application sends one mail at a time: in a loop, or in a job for each recipient."""
+"""Recognizes a mailing that the application sends one mail at a time: in a loop, or in a job for each recipient.
+
+Push notifications are counted in the same way, apart from emails."""
 
 import os
 import threading
 import time
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 from django.core.signals import request_started
 from django.dispatch import receiver
@@ -24,6 +26,8 @@ ENQUEUE_WINDOW = 2.0
 OLD_JOB_AGE = 60.0
 """Seconds after which jobs count together whenever they were enqueued, such as reminders that are due at nine."""
 
+Medium = Literal["email", "push"]
+
 
 class _Tally(NamedTuple):
     total: int
@@ -35,7 +39,7 @@ _tallies: OrderedDict[Hashable, _Tally] = OrderedDict()
 _lock = threading.RLock()  # A signal handler may send a mail while its thread has the lock.
 
 
-def is_mailing(mails: int, *, is_report: bool) -> bool:
+def is_mailing(medium: Medium, mails: int, *, is_report: bool = False) -> bool:
     """Records that the caller sends so many mails, and returns whether they belong to a mailing.
 
     All reports of a process's logging handlers count as one sender's, because each may come from another request."""
@@ -44,19 +48,19 @@ def is_mailing(mails: int, *, is_report: bool) -> bool:
             return _count("reports", mails) > MAX_SINGLE_MAILS
         events = current_events()
         if not events:
-            return _count(threading.get_ident(), mails) > MAX_SINGLE_MAILS
-        job = ("job", events[0].id)
-        if job not in _tallies and _count_similar_jobs() > MAX_SINGLE_JOBS:
+            return _count((medium, threading.get_ident()), mails) > MAX_SINGLE_MAILS
+        job = (medium, events[0].id)
+        if job not in _tallies and _count_similar_jobs(medium) > MAX_SINGLE_JOBS:
             _count(job, MAX_SINGLE_MAILS)  # The job has no single mails left.
         return _count(job, mails) > MAX_SINGLE_MAILS
 
 
-def _count_similar_jobs() -> int:
+def _count_similar_jobs(medium: Medium) -> int:
     """Records that the running job sends mail. Returns how many jobs of its kind that were enqueued together with it
     have done so in this process, including itself."""
     attempt = current_attempt()
     event = attempt.events[0]
-    kind = (attempt.queue, attempt.event_name)
+    kind = (medium, attempt.queue, attempt.event_name)
     if event.age > OLD_JOB_AGE:
         return _count((kind, "old"), 1)
     window = event.published // ENQUEUE_WINDOW
@@ -77,7 +81,8 @@ def _count(sender: Hashable, number: int) -> int:
 def end_mailing(**kwargs: Any) -> None:
     """Forgets the mails that this thread has sent."""
     with _lock:
-        _tallies.pop(threading.get_ident(), None)
+        for medium in get_args(Medium):
+            _tallies.pop((medium, threading.get_ident()), None)
 
 
 def _reset_after_fork() -> None:

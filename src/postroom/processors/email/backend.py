@@ -64,7 +64,7 @@ class EmailBackend(BaseEmailBackend):
         if record is not None and _is_about_a_report(record):
             return 0
         mails = [_to_payload(message, self._mailer) for message in email_messages if message.recipients()]
-        is_single = not is_mailing(len(mails), is_report=is_report)
+        is_single = not is_mailing("email", len(mails), is_report=is_report)
         for mail in mails:
             mail.is_single = is_single
             mail.is_report = is_report

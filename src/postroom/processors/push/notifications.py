@@ -19,6 +19,7 @@ from django.conf import settings
 from django.utils.http import urlsafe_base64_encode
 
 from postroom import queue_json_publish_many
+from postroom.processors.mailings import is_mailing
 from postroom.processors.users import id_of
 
 from .queues import MAX_SINGLE_USERS, Notification, Push, pushes
@@ -110,7 +111,8 @@ def _publish(users: Any, identity: str, notification: Notification | None, has_t
     groups = [names[start : start + MAX_USERS_PER_EVENT] for start in range(0, len(names), MAX_USERS_PER_EVENT)]
     is_bulk = len(names) > MAX_SINGLE_USERS
     events = [Push(group, identity, notification, has_tag, sent=time.time(), is_bulk=is_bulk) for group in groups]
-    queue_json_publish_many(pushes, events, urgent=not is_bulk)
+    is_single = not is_bulk and not is_mailing("push", 1)
+    queue_json_publish_many(pushes, events, urgent=is_single)
 
 
 def _notification_id(tag: str) -> str:
