@@ -4,13 +4,17 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.db import Error, close_old_connections
 
 A = TypeVar("A")
 R = TypeVar("R")
+
+BUSY_EVENTS: Final = 100
+BUSY_DELAY: Final = 0.1
+"""While more events are in progress, a batch is collected for so many seconds, because queries cost much CPU time."""
 
 BatchFunction = Callable[[list[A]], Sequence[R]]
 """A synchronous function that returns a result for each of its arguments."""
@@ -48,6 +52,8 @@ class Batcher:
 
     async def _serve(self) -> None:
         while await self._has_work.wait():
+            if self._users > BUSY_EVENTS:
+                await asyncio.sleep(BUSY_DELAY)
             self._has_work.clear()
             for function in list(self._waiting):
                 await _run_batch(function, self._waiting.pop(function))
