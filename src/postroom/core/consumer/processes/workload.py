@@ -271,12 +271,9 @@ class Workload:
     def _get_time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
         """Returns the event's soft time limit, and the seconds from there to its own hard limit. Either may be None.
         A batch has the longest limits of its events."""
-        events = [event]
-        if queue.kind.is_batch:
-            for batch in self.running():
-                if event in batch:
-                    events = batch
-                    break
+        if not queue.kind.is_batch:
+            return h.time_limits(event.delivery.message.headers, queue.timeout)
+        events = next((batch for batch in self.running() if event in batch), [event])
         limits = {h.time_limits(member.delivery.message.headers, queue.timeout) for member in events}
         return max(limits, key=_make_limits_comparable)
 
