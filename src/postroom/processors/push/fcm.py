@@ -104,8 +104,10 @@ class FCM:
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         answer = await self._client.post(self._token_url, headers, urlencode(form).encode())
         if answer.status != 200:
+            code = answer.json.get("error")
+            reason = f"{answer.status} {code:.100}" if isinstance(code, str) else answer  # Problems hide any JSON.
             raise Refused(
-                f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {answer}", Scope.SERVICE
+                f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {reason}", Scope.SERVICE
             )
         granted = answer.json
         self._token = granted["access_token"]
