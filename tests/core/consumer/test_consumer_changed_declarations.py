@@ -217,16 +217,17 @@ def test_two_workers_run_each_job_once_through_every_change_of_keys(real_stage):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("after", [{}, {"limit": 2}])
-@pytest.mark.parametrize(("seconds", "is_suspect"), [(1, False), (70, True)])
-def test_jobs_that_other_workers_return_in_a_reload_are_no_suspects(simulated, after, seconds, is_suspect):
+@pytest.mark.parametrize(("returns", "is_suspect"), [(1, False), (2, True)])
+def test_a_reload_neither_makes_nor_hides_a_suspect(simulated, after, returns, is_suspect):
+    """Any number of returns by choice counts as one at most: see ``tests/brokers/rabbitmq/test_returns.py``."""
     release(changing={})
     worker = start_worker(simulated)
     release(changing=after)
     reload(simulated, worker)
     simulated.broker.pause("changing")
-    time.sleep(seconds)
+    time.sleep(1)
     publish(simulated, {}, {"n": 1})
-    simulated.broker._queues["changing"].ready[0].returns = 2  # RabbitMQ also counts a voluntary return.
+    simulated.broker._queues["changing"].ready[0].returns = returns
     simulated.broker.resume("changing")
     simulated.until(simulated.ns)
     assert ("is suspected" in simulated.log()) is is_suspect
