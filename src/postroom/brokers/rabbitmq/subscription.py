@@ -417,6 +417,8 @@ class RabbitMQSubscription:
             self._acks.finish(numbers, now)
             self.windows.finished_count += len(numbers)
             self.windows.settle(numbers, now)
+            if self.wanted is not None and self.wanted < (self.windows.limit or 0):
+                self._holding_back = True  # RabbitMQ would refill the old prefetch before ``align`` lowers it.
             self._room_changed()
             self._send_soon()
 
