@@ -417,8 +417,6 @@ class RabbitMQSubscription:
             self._acks.finish(numbers, now)
             self.windows.finished_count += len(numbers)
             self.windows.settle(numbers, now)
-            if self.wanted is not None and self.wanted < (self.windows.limit or 0):
-                self._holding_back = True  # RabbitMQ would refill the old prefetch before ``align`` lowers it.
             self._room_changed()
             self._send_soon()
 
@@ -489,6 +487,8 @@ class RabbitMQSubscription:
         channel = self._channel
         if channel is None or not channel.open or self._holding_back:
             return
+        if self.wanted is not None and self.wanted < (self.windows.limit or 0):
+            return  # RabbitMQ would refill the old prefetch. ``align`` lowers it, and then sends them.
         loop = channel.connection.loop
         self._acknowledge(channel, loop.time())
         due = self._acks.next_due()
