@@ -2,11 +2,10 @@
 
 from contextlib import suppress
 
+from postroom.base.system.suite_warning import warn
 from postroom.core.runtime.runtime import current, settings
 from postroom.core.runtime.workers import Workers
 from postroom.errors import SettingsError
-
-from .warning import warn
 
 
 class RealWorkers(Workers):

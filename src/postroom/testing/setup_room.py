@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from traceback import format_exc
 
+from postroom.base.system.suite_warning import warn
 from postroom.base.system.windows import register_at_fork
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
@@ -16,7 +17,6 @@ from postroom.core.runtime.runtime import Runtime, current, start, swap
 
 from .room import Room, is_room_open
 from .transaction import ClassTransaction
-from .warning import warn
 
 
 @contextmanager

@@ -8,11 +8,11 @@ from importlib import import_module
 from traceback import format_exc
 from typing import Any
 
+from postroom.base.system.suite_warning import warn
 from postroom.errors import PostroomError
 
 from .application import django_is_used
 from .commit_hooks import run_committed_jobs
-from .warning import warn
 
 log = logging.getLogger("postroom")
 
