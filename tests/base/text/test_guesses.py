@@ -2,6 +2,7 @@
 
 import re
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,19 +17,11 @@ pytestmark = pytest.mark.usefixtures("own_registry")
 @pytest.mark.parametrize(
     ("guess", "ours"),
     [
-        ("add.enqueue_in(5, 1)", "add.with_options(delay=…).enqueue(…)"),
-        ("add.enqueue_at(5, 1)", "add.with_options(at=…).enqueue(…)"),
-        ("add.aget_result('id')", "await add.aresult(id)"),
-        ("add.s(1)", "run.step(add, …)"),
-        ("sell.start(1)", "sell has no method start: write sell.enqueue(…)"),
-        ("sell.with_options(delay=5).start(1)", "sell.enqueue(…)"),
-        ("sell.signal('paid')", "postroom.notify_flow(sell, id, name, value)"),
         ("job(retry_backoff_max=600)(plain)", "a list of delays"),
         ("job(max_atempts=3)(plain)", "did you mean 'max_attempts'?"),
         ("job(timeuot=3)(plain)", "did you mean 'timeout'?"),
         ("job(maxAttempts=3)(plain)", "did you mean 'max_attempts'?"),
-        ("sell.kiq(1)", "await sell.aenqueue(…)"),
-        ("add.with_options(delay=5).defer(1)", "add.enqueue(…)"),
+        ("add.with_options(delay=5).defer(1)", "it has enqueue"),
         ("add.with_options(delay=5).result('id')", "the job itself has result"),
         ("Queue('mail').enqueue(add, 1)", "function.enqueue(…)"),
         ("add.enqueue(1, countdown=5)", "with_options(delay=…)"),
@@ -71,6 +64,19 @@ def test_a_guessed_call_fails_with_our_spelling(guess: str, ours: str) -> None:
     names: dict[str, Any] = {"postroom": postroom, "job": job, "flow": flow, "Queue": Queue}
     with pytest.raises((AttributeError, ImportError, PostroomError), match=re.escape(ours)):
         exec(guess, {**names, "add": add, "sell": sell, "plain": plain})
+
+
+@pytest.mark.parametrize("method", ["delay", "apply_async", "send", "retry", "start"])
+def test_a_leftover_patch_of_another_librarys_method_fails(method: str) -> None:
+    @job
+    def add(a: int) -> None: ...
+
+    @flow
+    def sell(run: Run, order: int) -> None: ...
+
+    for function in (add, sell):
+        with pytest.raises(AttributeError, match=method), mock.patch.object(function, method):
+            pass
 
 
 FOREIGN_OPTIONS = {

@@ -20,40 +20,6 @@ def _by_guess(table: Mapping[str, str]) -> dict[str, str]:
     return spellings
 
 
-METHODS: Final = _by_guess(
-    {
-        "{job}.enqueue(…)": "delay defer send submit publish enqueue_call enqueue_job delay_on_commit",
-        "await {job}.aenqueue(…)": "kiq defer_async adelay enqueue_async",
-        "{job}.with_options(delay=…).enqueue(…)": "apply_async schedule enqueue_in send_with_options",
-        "{job}.with_options(at=…).enqueue(…)": "enqueue_at schedule_by_time",
-        "{job}.with_options(…)": "using configure kicker",
-        "{job}.enqueue_many([…])": "map starmap chunks batch_defer bulk_enqueue enqueue_bulk",
-        "await {job}.aenqueue_many([…])": "batch_defer_async",
-        "{job}.result(id)": "get_result AsyncResult wait",
-        "await {job}.aresult(id)": "aget_result wait_result",
-        "{job}.status(id)": "get_status fetch fetch_job is_revoked",
-        "await {job}.astatus(id)": "aget_status",
-        "{job}.cancel(id)": "revoke abort",
-        "{job}(…), which runs it in this process": "apply call acall call_local",
-        "run.step({job}, …) in a @flow": "s si signature",
-        "raise postroom.Retry(after=…) in {job}": "retry",
-        "current_job().progress(…) in {job}": "update_state",
-        "@job(every=…) above {job}": "schedule_by_cron",
-    }
-)
-"""The methods of a job or a flow."""
-
-FLOW_METHODS: Final = _by_guess(
-    {
-        "{job}.enqueue(…)": "start start_workflow",
-        "{job}.result({job}.enqueue(…))": "execute execute_workflow",
-        "postroom.notify_flow({job}, id, name, value), which run.wait_for(name) receives": "signal send_signal",
-        "{job}.status(id)": "query describe",
-        "{job}.cancel(id)": "terminate",
-    }
-)
-"""The further methods of a flow."""
-
 OPTIONS: Final = _by_guess(
     {
         "with_options(delay=…)": "delay countdown defer_by schedule_in run_in start_delay",
@@ -166,13 +132,6 @@ VARIABLES: Final = _by_guess(
     }
 )
 """The environment variables."""
-
-
-def missing_method_message(job: str, method: str) -> str:
-    """Returns the error message for calling one of ``METHODS`` or ``FLOW_METHODS`` on ``job``, with what to write
-    instead."""
-    spelling = METHODS.get(method) or FLOW_METHODS[method]
-    return f"{job} has no method {method}: write {spelling.format(job=job)}"
 
 
 def spelling_of_option(name: str) -> str | None:

@@ -2,13 +2,12 @@
 
 from collections.abc import Collection, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
-from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypedDict, Unpack
 
 from msgspec import structs
 
 from postroom.base.system.annotations import mark_coroutine_function
-from postroom.base.text.guesses import FLOW_METHODS, METHODS, missing_method_message, option_hint
+from postroom.base.text.guesses import option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import PublishOptions, asend, in_callers_transaction, refuse_async, send
@@ -140,8 +139,6 @@ class Enqueuer(Generic[P]):
     if not TYPE_CHECKING:  # a type checker would accept every name
 
         def __getattr__(self, name: str) -> NoReturn:
-            if name in _guessed_methods(self._definition):
-                _refuse_method(self._name, name)
             raise AttributeError(
                 f"the result of with_options has no attribute {name!r}: it has enqueue, aenqueue, enqueue_many and "
                 "aenqueue_many, and the job itself has result, status and cancel"
@@ -166,8 +163,8 @@ class Enqueuer(Generic[P]):
 
 
 def add_methods(definition: JobDefinition) -> None:
-    """Gives the function of a job or a flow its methods, and stubs that refuse those of other systems. It remains a
-    function, so that it can be inspected, patched and used as a step."""
+    """Gives the function of a job or a flow its methods. It remains a function, so that it can be inspected,
+    patched and used as a step."""
     definition.attach()
     attributes = vars(definition.function)
     enqueuer: Enqueuer[...] = Enqueuer(definition, PublishOptions())
@@ -177,8 +174,6 @@ def add_methods(definition: JobDefinition) -> None:
     for method in ("status", "astatus", "cancel", "acancel", "output", "result", "aresult"):
         attributes[method] = getattr(observer, method)
     attributes.update(set_limits=definition.route.set_limits, aset_limits=definition.route.aset_limits)
-    for method in _guessed_methods(definition):
-        attributes.setdefault(method, partial(_refuse_method, definition.function.__name__, method))
 
 
 def check_names(what: str, options: Mapping[str, Any], names: Collection[str], error: type[PostroomError]) -> None:
@@ -187,11 +182,3 @@ def check_names(what: str, options: Mapping[str, Any], names: Collection[str], e
     if mistakes:
         sentences = [mistake if mistake.endswith("?") else f"{mistake}." for mistake in mistakes[:-1]]
         raise error(f"{what} has {' It has '.join([*sentences, mistakes[-1]])}")
-
-
-def _guessed_methods(definition: JobDefinition) -> Collection[str]:
-    return METHODS | FLOW_METHODS if definition.is_flow else METHODS
-
-
-def _refuse_method(name: str, method: str, /, *args: Any, **kwargs: Any) -> NoReturn:
-    raise AttributeError(missing_method_message(name, method))
