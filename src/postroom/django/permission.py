@@ -1,4 +1,4 @@
-"""Who may see pages about the site. By default staff. A setting can name a function that decides."""
+"""Who may see pages about the site. By default staff and superusers. A setting can name a function that decides."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,15 +16,22 @@ View = Callable[..., HttpResponseBase]
 
 
 def visible_to(setting: str) -> Callable[[View], View]:
-    """Returns a view decorator that admits staff, or the users whom the function that this setting names accepts. It
-    redirects anonymous users to the login, and raises PermissionDenied for the others."""
+    """Returns a view decorator that admits the users whom ``may_see`` accepts. It redirects anonymous users to the
+    login, and raises PermissionDenied for the others."""
 
     def may_look(user: Any) -> bool:
-        if user.is_authenticated and not allowed(setting, getattr(user, "is_staff", False), user):
+        if user.is_authenticated and not may_see(setting, user):
             raise PermissionDenied
         return bool(user.is_authenticated)
 
     return user_passes_test(may_look, lazy(_login_url, str)())
+
+
+def may_see(setting: str, user: Any) -> bool:
+    """Returns whether the function that this setting names accepts the user. Without the setting, staff and
+    superusers are accepted. A custom user model may lack either attribute."""
+    is_privileged = getattr(user, "is_staff", False) or getattr(user, "is_superuser", False)
+    return allowed(setting, is_privileged, user)
 
 
 def _login_url() -> str:

@@ -6,7 +6,7 @@ from django import template
 from django.template import RequestContext
 from django.urls import NoReverseMatch, Resolver404, get_script_prefix, resolve, reverse
 
-from postroom.django.permission import allowed
+from postroom.django.permission import may_see
 
 register = template.Library()
 
@@ -27,7 +27,7 @@ def postroom_pages(context: RequestContext) -> dict[str, Any]:
     pages = []
     for title, view, setting in PAGES:
         address = _find_address(view)
-        if address and allowed(setting, getattr(user, "is_staff", False), user):
+        if address and may_see(setting, user):
             is_current = request.path.startswith(address)
             pages.append((title, address, is_current))
     return {"pages": pages}

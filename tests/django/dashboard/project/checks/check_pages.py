@@ -66,6 +66,11 @@ def test_only_staff_sees_the_pages(client: Client, settings: Any) -> None:
         assert client.get(path).status_code == 403
 
 
+def test_a_superuser_need_not_be_staff(client: Client) -> None:
+    client.force_login(User.objects.create_user("eve", is_superuser=True))
+    assert "Overview</h1>" in get_html(client, "/queues/")
+
+
 def test_a_layout_does_not_repeat_the_heading(staff: Client, settings: Any, tmp_path: Any) -> None:
     (tmp_path / "postroom").mkdir()
     (tmp_path / "postroom/page.html").write_text(
