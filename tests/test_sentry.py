@@ -138,3 +138,19 @@ def test_the_integration_sends_the_spans_of_the_page_queues(postroom, sentry, er
     assert process["messaging.message.receive.latency"] > 0
     assert (process["status"] == "ok") is is_ok
     assert sentry.errors == ([] if is_ok else [("send_bill", request.trace_id)])
+
+
+def test_the_time_in_the_queue_leaves_out_sleeps_and_backoffs(postroom, sentry):
+    sentry.start(PostroomIntegration())
+
+    @flow(backoff=[60])
+    def remind(run: Run) -> None:
+        run.sleep(3600)
+        if current_event().attempt == 1:
+            raise ValueError
+
+    with sentry.request():
+        remind.enqueue()
+    assert postroom.advance(7200, raises=False).failed == 1
+    has_latency = ["messaging.message.receive.latency" in span for span in sentry.spans("queue.process")]
+    assert has_latency == [True, False, False]

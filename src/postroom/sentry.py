@@ -12,6 +12,7 @@ import sentry_sdk
 from sentry_sdk.integrations import Integration
 
 from postroom.base.signals import Drop, Retry
+from postroom.base.wire.headers import is_first_start
 from postroom.base.wire.message import Message
 from postroom.extend import deciding_error_of_attempt
 from postroom.extensions.sentry import INTEGRATION
@@ -49,7 +50,8 @@ class PostroomIntegration(Integration):
         event = attempt.events[0]
         attributes = _describe(attempt.queue, attempt.messages)
         attributes["messaging.message.retry.count"] = event.attempt - 1
-        attributes["messaging.message.receive.latency"] = 1000 * max(0.0, attempt.started - event.published)
+        if is_first_start(attempt.messages[0].headers):
+            attributes["messaging.message.receive.latency"] = 1000 * max(0.0, attempt.started - event.published)
         with ExitStack() as spans:
             if _streams_spans():
                 attributes["sentry.segment.name.source"] = "task"

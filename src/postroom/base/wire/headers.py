@@ -264,6 +264,12 @@ def is_continuation(headers: Mapping[str, Header]) -> bool:
     return RUNNER in headers
 
 
+def is_first_start(headers: Mapping[str, Header]) -> bool:
+    """Returns whether the time since the publish was a wait for a worker, with no backoff and no sleep in it. That is
+    so unless the event continues a flow, or something other than its queue's limits has rescheduled it."""
+    return number(headers, GENERATION) == number(headers, PUT_OFF) and not is_continuation(headers)
+
+
 def continuation_token(headers: Mapping[str, Header]) -> str:
     """Returns what distinguishes a continuation from the other events with its id, or an empty string."""
     return text(headers, RUNNER)
