@@ -7,6 +7,7 @@ from contextlib import closing
 from datetime import datetime
 
 import pytest
+import time_machine
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -53,8 +54,25 @@ def test_a_time_is_stated_in_the_local_zone(in_berlin, text):
 
 
 @pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        *[(text, "2027-01-04 12:30:00") for text in ("2H", "2 hours", "2 Hours  ago", "120 MIN", "2hrs", "7200 s")],
+        *[(text, "2027-01-02 09:05:00") for text in ("2027-01-02 9:05", "2027-1-2 9:05", " 2027-01-2  09:05 ")],
+        ("Now", "2027-01-04 14:30:01"),
+        ("1w", "2026-12-28 14:30:00"),
+        ("today", "2027-01-04 00:00:00"),
+        ("Yesterday 9:00", "2027-01-03 09:00:00"),
+    ],
+)
+def test_a_time_is_read_as_people_type_it(in_berlin, typed, meant):
+    with time_machine.travel(datetime.fromisoformat("2027-01-04T14:30+01:00").timestamp(), tick=False):
+        assert parse_time_range(until=typed).describe() == f"until {meant} CET"
+
+
+@pytest.mark.parametrize(
     "text",
     [
+        *("2 months", "2ms", "today 25:00", "2027-1-2 9"),
         *("", "2", "2M", "-2h", "nan", "22:00", "999999999d", "1801011200000", "2027-02-30", "2027-01-02+01:00"),
         *("2027-01-02T22:00:00 01:00", "2027-01-02 22:00 EST", "2026-10-25 02:30", "2027-03-28 02:30"),
     ],

@@ -3,7 +3,7 @@
 import math
 import re
 import time
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, timedelta
 from typing import Final
 
 from msgspec import Struct
@@ -12,10 +12,18 @@ from postroom.base.formatting import format_time
 from postroom.base.system.durations import UNIT_SECONDS
 from postroom.errors import PostroomError
 
-_AGE: Final = re.compile(r"(?P<number>\d+(\.\d+)?) ?(?P<unit>s|m|min|h|d)( ago)?")
+# A capital M alone is left out, because it may mean months.
+_AGE: Final = re.compile(
+    r"(?P<number>\d+(\.\d+)?) ?(?P<unit>(?-i:m)|[shdw]|(sec|second|min|minute|hr|hour|day|week)s?)( ago)?",
+    re.IGNORECASE,
+)
+_AGE_UNIT_SECONDS: Final = UNIT_SECONDS | {"w": 7 * UNIT_SECONDS["d"]}
+_DAYS_AGO: Final = {"TODAY": 0, "YESTERDAY": 1}
+_LEADING_DATE: Final = re.compile(r"^\d{4}-\d\d?-\d\d?( \d\d?:)?")
+_LONE_DIGIT: Final = re.compile(r"\b\d\b")
 # ``fromisoformat`` accepts any character after the date, so it would misread "2027-01-02+01:00" or a long number.
 _DATE: Final = re.compile(r"(?P<iso>\d{4}-?(\d\d-?\d\d|W\d\d-?\d)([T ]\d.*?)?)( (?P<zone>[A-Z]{3,5}))?")
-_ADVICE: Final = "give an age such as 30m, 2h or 7d, a time such as 2027-01-02 22:00, or ISO 8601"
+_ADVICE: Final = "give an age such as 30m, 2h or 7d, a time such as yesterday 9:00 or 2027-01-02 22:00, or ISO 8601"
 
 
 class InvalidTimeRange(PostroomError):
@@ -70,24 +78,36 @@ def parse_time_range(since: str | None = None, until: str | None = None) -> Time
 
 def _parse_bound(name: str, text: str, now: float) -> float:
     subject = f"the value {text!r} of {name!r}"
+    text = " ".join(text.split())
+    age = _AGE.fullmatch(text)
     try:
-        if age := _AGE.fullmatch(text.strip()):
-            timestamp = now - float(age["number"]) * UNIT_SECONDS[age["unit"][0]]
+        if text.lower() == "now":
+            timestamp = now + 1  # ``now`` is rounded down, and what has just happened belongs before this time.
+        elif age is not None:
+            timestamp = now - float(age["number"]) * _AGE_UNIT_SECONDS[age["unit"][0].lower()]
         else:
-            timestamp = _parse_date(subject, text.strip().upper())
+            timestamp = _parse_date(subject, _to_iso(text.upper()))
         return _local_datetime(timestamp).timestamp()  # This refuses a time beyond the calendar.
     except (ValueError, OverflowError, OSError):
         raise InvalidTimeRange(f"{subject} is not a valid time: {_ADVICE}") from None
 
 
+def _to_iso(text: str) -> str:
+    """Replaces ``TODAY`` or ``YESTERDAY`` by its date, and adds the zeros that are missing in ``2027-1-2 9:00``."""
+    day, space, rest = text.partition(" ")
+    if day in _DAYS_AGO:
+        text = f"{date.today() - timedelta(days=_DAYS_AGO[day])}{space}{rest}"
+    return _LEADING_DATE.sub(lambda start: _LONE_DIGIT.sub(r"0\g<0>", start[0]), text)
+
+
 def _parse_date(subject: str, text: str) -> float:
     """Parses ISO 8601, which may be followed by ``UTC`` or the local zone's name. Raises ValueError if the text has
     another form, and InvalidTimeRange if it is not clear which time it means."""
-    date = _DATE.fullmatch(text)
-    if date is None:
+    parts = _DATE.fullmatch(text)
+    if parts is None:
         raise ValueError(text)
-    moment = datetime.fromisoformat(date["iso"])
-    zone = date["zone"]
+    moment = datetime.fromisoformat(parts["iso"])
+    zone = parts["zone"]
     if moment.tzinfo is not None:
         readings = [moment]
     elif zone == "UTC":
