@@ -34,6 +34,7 @@ MAY_EXTEND = {
 OPEN_TO_TASKS = (
     "postroom.base.policy.retry_rule",
     "postroom.base.system.module_source",
+    "postroom.base.system.time_of_day",
     "postroom.base.wire.flow_queues",
     "postroom.django.connections",
     "postroom.django.receivers",

@@ -292,3 +292,24 @@ def test_a_test_can_advance_through_the_entries(site: Site) -> None:
             room.advance(timedelta(days=2))
     """)
     assert site.notes() == ["01 07:30", "02 07:30"]
+
+
+@pytest.mark.slow
+def test_an_eta_after_an_advance_warns_but_a_countdown_does_not(site: Site) -> None:
+    site.write("""
+        @app.task
+        def remind(): ...
+    """)
+    site.client("""
+        import warnings
+        from datetime import UTC, datetime, timedelta
+        from postroom.testing.room import open_room
+
+        with open_room() as room, warnings.catch_warnings(record=True) as caught:
+            room.advance(timedelta(days=2))
+            remind.apply_async(countdown=60)
+            note(str(len(caught)))
+            remind.apply_async(eta=datetime.now(UTC) + timedelta(days=3))
+            note(str(caught[0].message).split()[0])
+    """)
+    assert site.notes() == ["0", "eta="]

@@ -76,6 +76,38 @@ def test_without_a_library_a_job_knows_its_age(postroom):
     assert ages == [pytest.approx(3600, abs=0.01)]
 
 
+def test_a_fixed_time_warns_until_the_test_has_moved_its_clock(postroom, clock, recwarn):
+    runs = []
+
+    @job
+    def end_trial() -> None:
+        runs.append(elapsed())
+
+    postroom.advance(10 * DAY)
+    end_trial.with_options(delay=DAY).enqueue()
+    assert not recwarn
+    with pytest.warns(RuntimeWarning, match=r"at= for queue 'end_trial' .* run late.* shift\(\)"):
+        end_trial.with_options(at=START + 12 * DAY).enqueue()
+    clock.move_to(START + 10 * DAY)
+    end_trial.with_options(at=START + 21 * DAY).enqueue()
+    postroom.advance(30 * DAY)
+    assert runs == [11 * DAY, 21 * DAY, 22 * DAY]
+    assert not recwarn
+
+
+def test_schedules_can_be_left_out(postroom):
+    @job(every="1m")
+    def poll() -> None: ...
+
+    @job
+    def remind() -> None: ...
+
+    assert postroom.advance(2 * MINUTE).done == 2
+    remind.with_options(delay=13 * DAY).enqueue()
+    assert postroom.advance(14 * DAY, schedules=False).done == 1
+    assert postroom.advance(2 * MINUTE).done in (2, 3)  # A missed run is made up for once.
+
+
 def test_the_test_may_move_its_own_clock(postroom, clock):
     runs = []
 

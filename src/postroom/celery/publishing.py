@@ -3,6 +3,7 @@
 import inspect
 import sys
 import time
+import traceback
 from collections.abc import Mapping
 from types import FrameType
 from typing import Any, Final
@@ -10,6 +11,7 @@ from typing import Any, Final
 from celery import Celery, _state
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from postroom.base.system import time_of_day
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.extend import current, delay_in_seconds, new_message
 
@@ -34,8 +36,16 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     )
     eta = headers.get("eta")
     delay = max(0.0, maybe_make_aware(maybe_iso8601(eta)).timestamp() - time.time()) if eta else 0.0
+    if eta and time_of_day.is_advanced() and not _has_countdown():
+        time_of_day.warn_if_advanced(route.name, "eta=")
     joins = outbox and current().database is not None and _joins(app, headers, properties)
     transactions.send_task(route.name, event, delay_in_seconds(route, delay), joins=joins)
+
+
+def _has_countdown() -> bool:
+    """Returns whether the caller of ``send_task`` has given a ``countdown``. The message has only the ``eta``."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    return any(frame.f_code is Celery.send_task.__code__ and frame.f_locals["countdown"] for frame in frames)
 
 
 def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:

@@ -25,7 +25,7 @@ class Advance(Drain):
     moves the clock to the next timer or schedule. Running a job takes no time."""
 
     def __init__(
-        self, broker: MemoryBroker, schedules: InlineSchedules, *, raises: bool, commit: Callable[[], None]
+        self, broker: MemoryBroker, schedules: InlineSchedules | None, *, raises: bool, commit: Callable[[], None]
     ) -> None:
         super().__init__(broker, raises=raises, commit=commit, only=None, timeouts=True)
         self._inline_schedules = schedules
@@ -48,7 +48,8 @@ class Advance(Drain):
             self._changed_at = self.broker.clock()
             self._end = self._changed_at + seconds
             self._move_to(self._changed_at)
-            self._inline_schedules.discover()
+            if self._inline_schedules is not None:
+                self._inline_schedules.discover()
             return self.drain()
 
     def _on_idle(self, timeout: float | None) -> None:
@@ -81,7 +82,10 @@ class Advance(Drain):
         self._next_schedule_at = None
 
     def _start_schedules(self) -> None:
-        self._next_schedule_at = self._inline_schedules.start_due(self.broker.clock(), self._changed_at)
+        if self._inline_schedules is None:
+            self._next_schedule_at = math.inf
+        else:
+            self._next_schedule_at = self._inline_schedules.start_due(self.broker.clock(), self._changed_at)
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
         super().consume(queue, events)

@@ -77,11 +77,13 @@ class PostroomMixin:
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
         return await _room().adrain(raises=raises, timeouts=timeouts)
 
-    def advance(self, duration: timedelta | float, raises: bool = True) -> "Drained":
-        return _room().advance(duration, raises=raises)
+    def advance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> "Drained":
+        return _room().advance(duration, raises=raises, schedules=schedules)
 
-    async def aadvance(self, duration: timedelta | float, raises: bool = True) -> "Drained":
-        return await _room().aadvance(duration, raises=raises)
+    async def aadvance(
+        self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True
+    ) -> "Drained":
+        return await _room().aadvance(duration, raises=raises, schedules=schedules)
 
 
 def _run_in_setup_room(owner: Any, name: str) -> None:

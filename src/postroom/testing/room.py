@@ -206,7 +206,7 @@ class PostroomFixture:
         loop. Other jobs run on another thread: in Django on the one that has the test's transaction."""
         return await self._workers.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
 
-    def advance(self, duration: timedelta | float, raises: bool = True) -> Drained:
+    def advance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the time of the queues forward, and runs each job in this process at the time at which it is due.
 
         That includes delays, retries, debounces, expiry, the sleeps and timeouts of flows, and all schedules. What is
@@ -216,6 +216,8 @@ class PostroomFixture:
         Args:
             duration: A timedelta, or seconds. Zero runs only what is due now.
             raises: Raises the first exception of a job, as ``drain`` does. The time then stays at that failure.
+            schedules: With False, no schedule starts a run. A job with ``every="1m"`` then does not slow down a test
+                that covers weeks.
 
         Returns:
             The numbers that ``drain`` returns. ``left`` does not count the jobs that are merely due later.
@@ -232,14 +234,15 @@ class PostroomFixture:
         load_handlers()
         self._commit()
         self.commits.warn_of_held()
+        active_schedules = self._schedules if schedules else None
         advance_class = FaultyAdvance if Faults.active else Advance
         with self._workers.draining():
-            advance = advance_class(self._broker, self._schedules, raises=raises, commit=self._commit)
+            advance = advance_class(self._broker, active_schedules, raises=raises, commit=self._commit)
             return handler_context().run(advance.advance, seconds)
 
-    async def aadvance(self, duration: timedelta | float, raises: bool = True) -> Drained:
+    async def aadvance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the time like ``advance``, for async tests. The jobs run where ``adrain`` runs them."""
-        return await self._workers.call_in_thread(partial(self.advance, duration, raises))
+        return await self._workers.call_in_thread(partial(self.advance, duration, raises, schedules=schedules))
 
     def answer(self, queue: str, identity: str) -> None:
         """Drains ``queue`` now, to answer the tested code's request with the id ``identity``. An exception of the

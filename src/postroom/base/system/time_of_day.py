@@ -3,6 +3,8 @@
 import math
 import time
 
+from .suite_warning import warn
+
 _earliest = -math.inf
 
 
@@ -15,3 +17,19 @@ def set_earliest(moment: float) -> None:
     """Makes ``now`` return at least this time. Minus infinity undoes that."""
     global _earliest
     _earliest = moment
+
+
+def is_advanced() -> bool:
+    """Returns whether a test's ``advance`` has left the process's clock behind by a second or more."""
+    return _earliest >= time.time() + 1
+
+
+def warn_if_advanced(queue: str, option: str) -> None:
+    """Warns that a due time is converted to a delay by a clock that is behind. Only the test knows whether it has
+    meant a fixed time or a time relative to its own clock."""
+    if is_advanced():
+        warn(
+            f"{option} for queue {queue!r} is measured from this test's clock, which advance() has not moved. A job "
+            "for a fixed time will therefore run late. After each advance(), move your clock by the same duration, "
+            "with shift() in time-machine or tick() in freezegun."
+        )

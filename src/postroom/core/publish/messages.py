@@ -317,6 +317,7 @@ def delay_in_seconds(route: Route[Any], delay: float | timedelta, at: datetime |
                 f"at={at!r} for queue {route.name!r} has no time zone: write datetime.now(UTC) or, in Django,"
                 " timezone.now(), plus a timedelta"
             )
+        time_of_day.warn_if_advanced(route.name, "at=")
         delay = max(0.0, at.timestamp() - time.time())
         if delay > MAX_DELAY:
             raise PostroomError(f"at={at} for queue {route.name!r} is more than a year away: give an earlier time")

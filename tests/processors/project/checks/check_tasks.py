@@ -258,6 +258,12 @@ def test_run_after_is_a_delay(postroom: Any) -> None:
     assert result.return_value == 1
 
 
+def test_run_after_warns_after_an_advance(postroom):
+    postroom.advance(timedelta(days=1), schedules=False)
+    with pytest.warns(RuntimeWarning, match="run_after for queue 'tasks.default' is measured from this test's clock"):
+        tasks.add.using(run_after=timezone.now() + timedelta(days=2)).enqueue(1)
+
+
 def test_queues_and_priorities_are_queues(postroom: Any) -> None:
     for priority in (0, 5, -5):
         tasks.add.using(priority=priority, queue_name="reports").enqueue(priority)
