@@ -6,7 +6,7 @@ from itertools import islice
 from typing import Any, Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from postroom.base.settings import DetailLevel
 from postroom.base.wire import headers as h
@@ -23,6 +23,8 @@ MAX_ID_CALL_BYTES: Final = 500
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _CALL_HEADERS: Final = (h.VERSION, h.CALL, h.CALL_DETAILS, h.URGENT, h.PRIORITY, h.TIMEOUT, h.HARD_TIMEOUT)
+_PLAIN_ENVELOPE: Final = ("task", "args", "kwargs", "priority", "run_after")
+"""The fields of a call of Django's tasks. Celery's calls also have headers and a canvas, which may be private."""
 _TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage", "sentry-trace")
 _RAW_MASK: Final = msgspec.Raw(msgspec.json.encode(MASK))
 _split_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -57,18 +59,19 @@ class DetailRule(Struct, frozen=True, omit_defaults=True):
         """Returns whether this attempt keeps its payload, log and traceback."""
         return self.level is DetailLevel.ALL or (self.level is DetailLevel.FAILURES and attempt.has_failed)
 
-    def has_only_ids(self, body: bytes, headers: Headers) -> bool:
-        """Returns whether the call consists of ids that are kept anyway. To keep it whole then reveals nothing more,
-        and lets it be run again."""
-        if not self.finds_ids or len(body) > MAX_ID_CALL_BYTES or call_headers(headers).keys() - _CALL_HEADERS:
-            return False
-        try:
-            payload = parse(body)
-        except BadBody:
+    def has_only_ids(self, payload: Any, headers: Headers) -> bool:
+        """Returns whether a call with these ``call_headers`` consists of ids that are kept anyway. To keep it whole
+        then reveals nothing more, and lets it be run again."""
+        if not self.finds_ids or headers.keys() - _CALL_HEADERS:
             return False
         if not isinstance(payload, dict):
             return _is_id(payload)
-        return all(name.isidentifier() and _is_id(argument) for name, argument in payload.items())
+        if not self.has_envelope:
+            return _are_named_ids(payload)
+        if payload.keys() - _PLAIN_ENVELOPE:
+            return False
+        args = payload.get("args", [])
+        return isinstance(args, list) and all(map(_is_id, args)) and _are_named_ids(payload.get("kwargs", {}))
 
     def without_secrets(self, body: bytes) -> bytes:
         """Returns the payload with asterisks for its secrets. That includes those which are not encrypted, because
@@ -89,11 +92,20 @@ class DetailRule(Struct, frozen=True, omit_defaults=True):
 
     def fields_of(self, body: bytes, headers: Headers) -> dict[str, list[str]]:
         """Returns the searchable values of an event, by path. ``body`` must be ``without_secrets``."""
+        return self.fields_in(self.read(body), headers)
+
+    def read(self, body: bytes) -> Any:
+        """Returns the JSON data of a body, or ``UNSET`` if it is not JSON or this rule needs none of its values."""
         if not self.paths and not self.finds_ids:
-            return {}
+            return UNSET
         try:
-            payload = parse(body)
+            return parse(body)
         except BadBody:
+            return UNSET
+
+    def fields_in(self, payload: Any, headers: Headers) -> dict[str, list[str]]:
+        """Does what ``fields_of`` does, for the result of ``read``."""
+        if payload is UNSET:
             return {}
         fields = dict(islice(self._find_ids(payload), MAX_ID_FIELDS)) if self.finds_ids else {}
         for path, values in values_in(payload, self.paths).items():
@@ -144,6 +156,12 @@ def call_headers(headers: Headers) -> Headers:
 
 def _is_id(value: object) -> bool:
     return type(value) is int or (isinstance(value, str) and _UUID.fullmatch(value) is not None)
+
+
+def _are_named_ids(arguments: object) -> bool:
+    return isinstance(arguments, dict) and all(
+        name.isidentifier() and _is_id(argument) for name, argument in arguments.items()
+    )
 
 
 def _is_unmasked(json: bytes) -> bool:

@@ -25,7 +25,7 @@ from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
 
 from .attempt import LogLine, RecordedAttempt, storable
-from .details import NO_DETAILS, DetailRule, call_headers
+from .details import MAX_ID_CALL_BYTES, NO_DETAILS, DetailRule, call_headers
 from .log_tail import latest_lines
 from .store import PENDING_SECONDS, HistoryStore
 
@@ -267,10 +267,13 @@ class HistoryRecorder:
         original_body = attempt.payload or b""
         headers = attempt.headers or {}
         body = rule.without_secrets(original_body)
-        attempt.fields = rule.fields_of(body, headers)
-        keeps_payload = rule.keeps_all_of(attempt) or rule.has_only_ids(body, headers)
+        payload = rule.read(body)
+        attempt.fields = rule.fields_in(payload, headers)
+        kept_headers = call_headers(headers)
+        is_call_of_ids = len(body) <= MAX_ID_CALL_BYTES and rule.has_only_ids(payload, kept_headers)
+        keeps_payload = rule.keeps_all_of(attempt) or is_call_of_ids
         attempt.payload = body[:MAX_PAYLOAD_BYTES] if keeps_payload else None
-        attempt.headers = call_headers(headers) if attempt.payload == original_body else None
+        attempt.headers = kept_headers if attempt.payload == original_body else None
 
     def _record_loss(self, since: float, until: float, reason: str) -> None:
         gap = self._lost

@@ -6,6 +6,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse, parse_exactly, to_json
@@ -64,6 +65,9 @@ def rerun_obstacle(story: EventStory) -> str:
         return "it has not finished"
     if f'"{MASK}"'.encode() in encryption.masked_json(story.body or b""):
         return "one of its arguments is a secret. Enqueue a new job instead"
+    assignment = registry.find_assignment(story.queue)
+    if assignment is not None and assignment.declared_by is DeclaredBy.CELERY:
+        return "it is a task of Celery. Call the task again, or use celery call"
     attempt = _attempt_with_call(story)
     if attempt is None:
         return f"the history has not kept its whole arguments; {story.details_advice}"
