@@ -36,6 +36,7 @@ OPEN_TO_TASKS = (
     "postroom.base.system.module_source",
     "postroom.base.system.time_of_day",
     "postroom.base.wire.flow_queues",
+    "postroom.base.wire.plain_arguments",
     "postroom.django.connections",
     "postroom.django.receivers",
     "postroom.django.schedules",

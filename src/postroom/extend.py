@@ -31,7 +31,8 @@ To find a declaration
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
     ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``, ``send_messages`` and
-    ``asend_messages`` do parts of that. ``refuse_async`` guards a blocking function. ``joins_at_call`` and
+    ``asend_messages`` do parts of that. ``typed_payload_checks`` see the JSON that somebody has typed.
+    ``refuse_async`` guards a blocking function. ``joins_at_call`` and
     ``in_callers_transaction`` tie an async one to its caller's transaction, and ``uncommitted`` says whether that
     transaction still holds an event.
 To use the broker
@@ -183,6 +184,7 @@ __all__ = [
     "settings_without_broker",
     "start_waker",
     "store_of",
+    "typed_payload_checks",
     "uncommitted",
     "unserved_queues",
     "wake_after_session",
@@ -220,6 +222,7 @@ if TYPE_CHECKING:
         messages_of,
         nearest_priority,
         new_message,
+        typed_payload_checks,
     )
     from postroom.core.publish.publish import (
         aqueue_json_publish,
@@ -322,6 +325,7 @@ else:
                 "messages_of",
                 "nearest_priority",
                 "new_message",
+                "typed_payload_checks",
             ),
             ".core.publish.publish": (
                 "aqueue_json_publish",

@@ -1,7 +1,7 @@
 """Makes the messages of new events: their ids, and the headers for their options, their keys and their parent."""
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -12,7 +12,7 @@ from postroom.base.signals import NeedsNewerCode
 from postroom.base.system import time_of_day
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import parse, to_json
+from postroom.base.wire.codec import BadBody, parse, to_json
 from postroom.base.wire.message import (
     MAX_DELAY,
     Content,
@@ -25,12 +25,16 @@ from postroom.base.wire.message import (
     new_id,
     new_ids,
 )
+from postroom.base.wire.plain_words import in_plain_words
 from postroom.base.wire.stored_keys import labelled_key
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Route
 from postroom.core.runtime.attempt import running
-from postroom.errors import PostroomError
+from postroom.errors import PostroomError, WrongPayload
+
+typed_payload_checks: Final[dict[Any, Callable[[Any], None]]] = {}
+"""For a type of payload, a function that warns of the mistakes in a typed one which the type itself allows."""
 
 
 class PublishOptions(Struct, frozen=True, kw_only=True):
@@ -109,9 +113,17 @@ def content_of_json(route: Route[Any], data: Any, original: Headers | None = Non
     """Returns the content for JSON that somebody has typed, which for a job or a flow has the arguments of a call.
     ``original`` are the headers of the event that it replaces. Raises WrongPayload."""
     calls = registry.find_calls(route)
-    if calls is None:
-        return Content(route.encode(data))
-    return calls.content_of_json(data, original)
+    try:
+        content = Content(route.encode(data)) if calls is None else calls.content_of_json(data, original)
+    except WrongPayload as error:
+        cause = error.__cause__
+        if not isinstance(cause, BadBody):
+            raise
+        raise WrongPayload(str(error).replace(str(cause), in_plain_words(str(cause)))) from cause
+    for payload_type, check in typed_payload_checks.items():
+        if route.payload is payload_type:
+            check(route.codec.decode(content.body))
+    return content
 
 
 def content_of_stored(route: Route[Any], payload: Any, headers: Headers, *, version: int | None = None) -> Content:

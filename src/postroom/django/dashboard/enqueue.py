@@ -11,6 +11,8 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 
 from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
+from postroom.base.wire.codec import BadBody
+from postroom.base.wire.plain_words import in_plain_words
 from postroom.errors import BrokerError, PostroomError, PublishUnknown, WrongPayload
 from postroom.operate.events.enqueue import (
     KeptCall,
@@ -118,9 +120,16 @@ class EnqueueForm:
         except BrokerError as error:
             return _with_status(self.render(str(error)), 503)
         except PostroomError as error:
-            problem = str(error) if self._is_editable else "the kept arguments no longer fit the job"
-            return _with_status(self.render(problem), 400)
+            return _with_status(self.render(self._describe_refusal(error)), 400)
         return redirect(reverse("postroom:event", args=[self._queue], query={"id": job_id}))
+
+    def _describe_refusal(self, error: PostroomError) -> str:
+        if not self._is_editable:
+            return "the kept arguments no longer fit the job"
+        problem = str(error)
+        if isinstance(error.__cause__, BadBody):
+            problem = in_plain_words(str(error.__cause__), self._signature.payload_name)
+        return f"the {self._signature.kind} cannot be enqueued: {problem}"
 
     def _enqueue(self) -> str:
         """Enqueues the job and returns its id. A repeated submission only returns the id that the first has got."""
@@ -149,14 +158,30 @@ class EnqueueForm:
     def _read_payload(self) -> Any:
         if self._original is not None and not self._is_editable:
             return self._original.payload
-        arguments = {}
+        typed_arguments = {}
+        repeated_arguments = {}
         for field in self._fields:
             text = self._get_text(field)
-            if text.strip():
-                arguments[field.name] = field.parse(text)
+            if self._repeats_task_argument(field, text):
+                repeated_arguments[field.name] = self._kept_arguments[field.name]
+            elif text.strip():
+                typed_arguments[field.name] = field.parse(text)
             elif field.is_required:
-                raise WrongPayload(f'the argument {field.name} is missing. For an empty text, type ""')
-        return self._signature.to_payload(arguments)
+                raise WrongPayload(field.describe_absence())
+        problem = self._signature.find_problem(typed_arguments)
+        if problem:
+            raise WrongPayload(problem)
+        return self._signature.to_payload(repeated_arguments | typed_arguments)
+
+    def _repeats_task_argument(self, field: ArgumentField, text: str) -> bool:
+        """Returns whether this is the unedited argument of a task, which need not match its annotation. A text for a
+        boolean does not count, because the form of release 0.9 has let "False" through."""
+        if self._signature.kind != "task" or field.name not in self._kept_arguments:
+            return False
+        kept_value = self._kept_arguments[field.name]
+        if field.is_boolean and isinstance(kept_value, str):
+            return False
+        return text == field.format(kept_value)
 
     def _get_text(self, field: ArgumentField) -> str:
         if self._request.method == "POST":
@@ -173,7 +198,7 @@ class EnqueueForm:
             "original_id": original.id if original else "",
             "headers": sorted(original.context.items()) if original and self._sees_payloads else [],
             "is_editable": self._is_editable,
-            "rows": [(field, self._get_text(field), self._describe_default(field)) for field in self._fields],
+            "rows": [self._build_row(field) for field in self._fields],
             "removed": sorted(self._kept_arguments.keys() - {field.name for field in self._fields}),
             "problem": safe(problem),
             "reason": self._request.POST.get("reason", ""),
@@ -182,9 +207,13 @@ class EnqueueForm:
         heading = f"Run {name} again" if original else f"Enqueue {name}"
         return render_page(self._request, "enqueue", heading, context, self._queue)
 
+    def _build_row(self, field: ArgumentField) -> tuple[ArgumentField, str, str, list[tuple[str, str]]]:
+        text = self._get_text(field)
+        return field, text, self._describe_default(field), field.list_options(text)
+
     def _describe_default(self, field: ArgumentField) -> str:
         if field.is_required:
             return ""
         if not field.has_default or field.is_secret or not self._sees_payloads:
             return "optional"
-        return f"by default {truncate(safe(repr(field.parameter.default)), MAX_DEFAULT_LENGTH)}"
+        return f"by default {truncate(safe(field.describe(field.parameter.default)), MAX_DEFAULT_LENGTH)}"

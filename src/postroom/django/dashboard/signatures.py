@@ -3,14 +3,16 @@
 import inspect
 import re
 from contextlib import suppress
-from types import NoneType, UnionType
-from typing import Any, Final, Literal, Union, get_args, get_origin
+from enum import Enum, EnumType, Flag
+from types import NoneType
+from typing import Any, Final, Literal, get_args, get_origin
 
 import msgspec
 
-from postroom.base.system.annotations import signature, type_hint
+from postroom.base.system.annotations import signature, type_hint, union_members
 from postroom.base.text.printable import json_escaped
 from postroom.base.wire.codec import BadBody, parse_exactly
+from postroom.base.wire.plain_arguments import find_wrong_argument
 from postroom.base.wire.secret import is_secret_type
 from postroom.django.task_finders import task_finders
 from postroom.errors import WrongPayload
@@ -23,9 +25,12 @@ _CONTAINERS: Final[dict[int, type]] = {inspect.Parameter.VAR_POSITIONAL: list, i
 
 _NAMED_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
+_BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
+
 
 class ArgumentField:
-    """The field for one parameter. People type a text as it is, and any other value as JSON."""
+    """The field for one parameter. People choose a boolean, an enum or a ``Literal``. They type a text as it is, and
+    any other value as JSON."""
 
     def __init__(self, function: Any, parameter: inspect.Parameter) -> None:
         self.parameter = parameter
@@ -37,9 +42,13 @@ class ArgumentField:
         with suppress(NameError):  # A task's annotation may name what only type checkers import.
             annotation = self._container or type_hint(function, self.name)
         self.type_name = "" if annotation is Any else _format_type(annotation)
-        members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+        if annotation is Any and isinstance(parameter.default, bool):
+            annotation = bool
+        members = union_members(annotation)
+        self.is_boolean = [member for member in members if member is not NoneType] == [bool]
+        self._choices = _find_choices(members)
         self.is_secret = any(map(is_secret_type, members))
-        self._takes_none = NoneType in members
+        self._takes_none = NoneType in members or parameter.default is None
         self._takes_only_text = all(_is_text(member) for member in members if member is not NoneType)
 
     def parse(self, text: str) -> Any:
@@ -47,13 +56,15 @@ class ArgumentField:
         text = text.replace("\r\n", "\n")  # Browsers send both characters.
         if self._takes_none and text.strip() == "null":
             return None
+        if self.is_boolean and text.strip().lower() in _BOOLEANS:
+            return _BOOLEANS[text.strip().lower()]
         if self.is_secret and self._takes_only_text:
             return text
         try:
             value = parse_exactly(text.encode())
-        except BadBody as error:
+        except BadBody:
             if not self._takes_only_text and text.lstrip().startswith(("[", "{", '"')):
-                raise WrongPayload(f"the argument {self.name} is not JSON: {error}") from error
+                raise WrongPayload(f"the argument {self.name} is not JSON: check its quotes and brackets") from None
             value = text  # This may be a date, a UUID or the value of an enum.
         if self._container is not None and not isinstance(value, self._container):
             raise WrongPayload(f"the argument {self.name} must be a {self.type_name}, written as JSON")
@@ -69,6 +80,51 @@ class ArgumentField:
                     return value
         text = msgspec.json.format(msgspec.json.encode(value), indent=0).decode()
         return "".join(character if character.isprintable() else json_escaped(character) for character in text)
+
+    def list_options(self, text: str) -> list[tuple[str, str]]:
+        """Returns the text and the label of each choice, or an empty list if the value is typed. The field's present
+        ``text`` is always among them, because a browser would otherwise replace it with the default."""
+        options = {self.format(_to_data(choice)): self.describe(choice) for choice in self._choices}
+        if options and text.strip():
+            options.setdefault(text, f"{text} (not one of the choices)")
+        return list(options.items())
+
+    def describe(self, value: Any) -> str:
+        """Returns the label for a choice or a default. It spells a simple value as people must type it."""
+        data = _to_data(value)
+        if isinstance(value, Enum) and str(value.name).lower() != str(data).lower():
+            return f"{value.name} ({data})"
+        if isinstance(data, str | bool | None):
+            return self.format(data)
+        return repr(value)
+
+    def describe_absence(self) -> str:
+        if self._takes_only_text and not self._choices:
+            return f'the argument {self.name} is missing. For an empty text, type ""'
+        return f"the argument {self.name} is missing"
+
+
+def _find_choices(members: list[Any]) -> list[Any]:
+    """Returns all values of a union's members, or an empty list if they cannot be listed."""
+    choices: list[Any] = []
+    for member in members:
+        if member is NoneType:
+            choices.append(None)
+        elif member is bool:
+            choices += [True, False]
+        elif get_origin(member) is Literal:
+            choices += get_args(member)
+        elif isinstance(member, EnumType) and not issubclass(member, Flag):  # Flags can be combined.
+            choices += list(member)
+        else:
+            return []
+    if choices == [None] or not all(isinstance(_to_data(choice), str | int | float | None) for choice in choices):
+        return []
+    return choices
+
+
+def _to_data(choice: Any) -> Any:
+    return choice.value if isinstance(choice, Enum) else choice
 
 
 def _format_type(annotation: Any) -> str:
@@ -86,7 +142,7 @@ def _is_text(annotation: Any) -> bool:
 
 
 class JobSignature:
-    """The parameters of a job or a flow."""
+    """The parameters of a job or a flow. ``payload_name`` is the parameter whose argument is the whole payload."""
 
     options = PublishOptions()
 
@@ -95,9 +151,16 @@ class JobSignature:
         self.route = definition.route
         self.name = definition.route.label
         self.kind = "flow" if definition.is_flow else "job"
+        self.payload_name = ""
+        if isinstance(definition.arguments, SingleArgument) and definition.parameters:
+            self.payload_name = definition.parameters[0].name
 
     def build_fields(self) -> list[ArgumentField]:
         return [ArgumentField(self._definition.function, parameter) for parameter in self._definition.parameters]
+
+    def find_problem(self, arguments: dict[str, Any]) -> str:
+        """Returns why these values are wrong, if the check of the payload would not notice it."""
+        return ""
 
     def to_payload(self, arguments: dict[str, Any]) -> Any:
         """Returns the JSON data for the values of the fields. Raises WrongPayload."""
@@ -130,6 +193,7 @@ class TaskSignature:
     """The parameters of one of Django's tasks. Its methods correspond to those of ``JobSignature``."""
 
     kind = "task"
+    payload_name = ""
 
     def __init__(self, queue: str, task: Any) -> None:
         self._task = task
@@ -141,6 +205,9 @@ class TaskSignature:
 
     def build_fields(self) -> list[ArgumentField]:
         return [ArgumentField(self._task.func, parameter) for parameter in self._signature.parameters.values()]
+
+    def find_problem(self, arguments: dict[str, Any]) -> str:
+        return find_wrong_argument(self._task.func, arguments)
 
     def to_payload(self, arguments: dict[str, Any]) -> Any:
         call = self._signature.bind_partial()

@@ -10,6 +10,7 @@ from typing import Any
 import httpx
 import pytest
 from checks.clients import dashboard_site, get_html, root, staff
+from django.core.management import CommandError, call_command
 
 from postroom import Bury, Run, Secret, flow, job
 from postroom.base.settings import HistoryOptions
@@ -62,6 +63,8 @@ def read_form(client, path, **arguments):
     """Returns what a browser would post after typing these arguments."""
     html = get_html(client, path)
     fields = re.findall(r'name="(argument-\w+)"[^>]*>\n([^<]*)</textarea>', html)
+    for name, options in re.findall(r'<select [^>]*name="(argument-\w+)"(.*?)</select>', html, re.DOTALL):
+        fields += [(name, value) for value in re.findall(r'value="([^"]*)" selected', options)]
     fields += re.findall(r'name="(submission)" value="(.*?)"', html)
     typed = {f"argument-{name}": text for name, text in arguments.items()}
     return {name: unescape(text) for name, text in fields} | typed
@@ -245,3 +248,133 @@ def test_a_task_of_django_is_enqueued_and_run_again(postroom, root, monkeypatch)
 @pytest.mark.parametrize("path", ["email/", "nowhere/", "greet/?name=other"])
 def test_only_declared_jobs_have_a_form(root, path):
     assert root.post(f"/queues/enqueue/{path}").status_code == 404
+
+
+@pytest.fixture(params=["job", "flow", "task"])
+def closing(request, monkeypatch):
+    """Declares a function with the parameters of ``close_account`` through each API, and returns its queue."""
+    from site_ import typed_tasks
+
+    typed_tasks.calls.clear()
+    if request.param == "task":
+        monkeypatch.setattr("postroom.processors.tasks.routing.task_modules", lambda: ["site_.typed_tasks"])
+        return "tasks.default"
+    if request.param == "job":
+        job("close")(typed_tasks.close_account.func)
+    else:
+        flow("close")(typed_tasks.close_in_flow)
+    return "close"
+
+
+def options_of(html, name):
+    """Returns the value and the label of each option of a field."""
+    select = re.search(rf'<select id="argument-{name}".*?</select>', html, re.DOTALL)[0]
+    return [tuple(map(unescape, option)) for option in re.findall(r'value="(.*?)"[^>]*>(.*?)<', select)]
+
+
+def test_booleans_and_enums_are_chosen(root, closing):
+    html = get_html(root, f"/queues/enqueue/{closing}/")
+    default = ("", "Use the default")
+    assert options_of(html, "really") == options_of(html, "quietly") == [default, ("true",) * 2, ("false",) * 2]
+    assert options_of(html, "plan") == [default, ("1", "FREE (1)"), ("2", "PAID (2)"), ("null", "null")]
+    assert options_of(html, "reason") == [default, ("fraud", "fraud"), ("7", "7")]
+    assert "bool, by default true" in html
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("really", "", True),
+        ("really", "false", False),
+        ("really", "False", False),
+        ("really", "0", False),
+        ("quietly", "False", False),
+        ("plan", "2", 2),
+        ("plan", "null", None),
+        ("reason", "7", "7"),
+        ("orders", "[1, 2]", [1, 2]),
+    ],
+)
+def test_every_api_gets_the_value_that_was_meant(postroom, root, closing, name, text, expected):
+    from site_.typed_tasks import calls
+
+    assert submit(root, f"/queues/enqueue/{closing}/", customer="7", **{name: text}).status_code == 302
+    postroom.drain()
+    assert [call[name] for call in calls] == [expected]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "problem"),
+    [
+        ("customer", "seven", "customer must be a whole number<"),
+        ("customer", "", "the argument customer is missing<"),
+        ("really", "no", "really must be true or false<"),
+        ("plan", "3", "plan must be one of the values that its type allows<"),
+        ("reason", "other", "reason must be one of the values that its type allows<"),
+        ("orders", '[1, "2"]', "orders[1] must be a whole number<"),
+        ("orders", "1", "orders must be a JSON list or null<"),
+        ("orders", "[1", "the argument orders is not JSON: check its quotes and brackets<"),
+    ],
+)
+def test_every_api_refuses_a_wrong_value_in_plain_words(postroom, root, closing, name, text, problem):
+    response = submit(root, f"/queues/enqueue/{closing}/", **{"customer": "7", name: text})
+    assert response.status_code == 400
+    assert f" cannot be enqueued: {problem}" in response.content.decode()
+    assert not postroom.published(closing)
+
+
+def test_the_only_argument_of_a_flow_is_named_in_an_error(root):
+    @flow("ship")
+    def ship(run: Run, order: int):
+        pass
+
+    assert b"order must be a whole number" in submit(root, "/queues/enqueue/ship/", order="x").content
+
+
+def test_a_kept_choice_is_selected_and_a_removed_one_is_not_replaced(postroom, root):
+    from site_.typed_tasks import close_account
+
+    job("close")(close_account.func)
+    assert submit(root, finished("close", {"customer": 7, "plan": 3})).status_code == 400
+    submit(root, finished("close", {"customer": 7, "really": False, "plan": None}))
+    assert postroom.published("close") == [{"customer": 7, "really": False, "plan": None}]
+
+
+@pytest.mark.parametrize("closing", ["task"], indirect=True)
+def test_a_task_repeats_arguments_that_differ_from_their_annotations_but_no_text_for_a_boolean(
+    postroom, root, closing
+):
+    from site_.typed_tasks import calls, close_account
+
+    name = close_account.module_path
+    for arguments, status in [({"customer": "7", "reason": None}, 302), ({"customer": 7, "really": "False"}, 400)]:
+        assert submit(root, finished(closing, {"task": name, "kwargs": arguments}, name, {})).status_code == status
+    postroom.drain()
+    assert [(call["customer"], call["reason"]) for call in calls] == [("7", None)]
+
+
+def test_a_task_takes_any_json_for_an_annotation_that_cannot_be_checked(postroom, root, monkeypatch):
+    monkeypatch.setattr("postroom.processors.tasks.routing.task_modules", lambda: ["site_.loose_tasks"])
+    path = "/queues/enqueue/tasks.default/"
+    arguments = {"user": "7", "unknown": "x", "when": "today", "limit": "null"}
+    assert b"numbers[1] must be a whole" in submit(root, path, **arguments, numbers='[1, "a"]').content
+    assert submit(root, path, **arguments, numbers="[1]").status_code == 302
+    assert [call.args for call in postroom.published("tasks.default")] == [[7, "x", "today", None, 1]]
+
+
+def test_the_command_refuses_in_plain_words_and_warns_for_a_task(postroom, closing, capsys, caplog):
+    from site_.typed_tasks import close_account
+
+    arguments = {"customer": 7, "really": "False"}
+    if closing == "close":
+        with pytest.raises((SystemExit, CommandError)) as raised:
+            call_command("postroom", "publish", closing, json.dumps(arguments))
+        output = f"{raised.value} {capsys.readouterr().err}"
+    else:
+        call_command("postroom", "publish", closing, json.dumps({"task": close_account.module_path, "args": [7]}))
+        assert not caplog.text
+        call = {"task": close_account.module_path, "kwargs": arguments}
+        call_command("postroom", "publish", closing, json.dumps(call))
+        assert len(postroom.published(closing)) == 2
+        output = caplog.text
+    assert "really must be true or false" in output
