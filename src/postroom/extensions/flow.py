@@ -120,6 +120,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by``.
         total_rate: Like ``rate``, but it always counts the whole queue.
         fair_by: A key, such as the customer. The keys take turns, with their flows and with their parallel steps.
+            A child flow, a ``Queue`` or a job with options needs its own key, and the worker warns if it has none.
         priorities: The flows may have any ``priority``. A key or a limit allows that anyway.
         concurrency: How many flows execute at once in each process, up to 1,000. Without it and ``processes``,
             ``postroom worker`` chooses both by itself, and ``process_queue`` by default executes one flow at a time.

@@ -18,6 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.base.wire.reply import WrongReply
+from postroom.base.wire.round_trip.changes import warn_once
 from postroom.base.wire.step_key import StepKey, item_id
 from postroom.base.wire.values import ANY, ValueType, in_order, shape_of
 from postroom.errors import DeclarationError, PublishError, WrongPayload
@@ -26,6 +27,7 @@ from postroom.extend import (
     PublishOptions,
     Queue,
     find_assignment,
+    find_queue,
     nearest_priority,
     new_message,
     send_messages,
@@ -131,8 +133,8 @@ class ParallelItems(Struct):
         return [(self.function_of(item), arguments) for item, arguments in enumerate(self.arguments, 1)]
 
     def events(self, attempt: Attempt) -> list[Outgoing]:
-        """Returns the items' events, which inherit the flow's headers, priority, tenant and schedule. Raises
-        WrongPayload."""
+        """Returns the items' events, which inherit the flow's headers, priority and schedule. Those in ``queue`` also
+        inherit its tenant. Raises WrongPayload."""
         own_headers = attempt.messages[0].headers
         functions = {location_of(function): function for function in self.functions}
         inherited = dict(attempt.events[0].headers)
@@ -152,6 +154,9 @@ class ParallelItems(Struct):
             elif h.FAIR_KEY in own_headers:
                 message.headers[h.FAIR_KEY] = own_headers[h.FAIR_KEY]
             events.append((self.queue.name, message))
+        flow_queue = find_queue(attempt.queue)
+        for step_queue in {self.queue, *(job.route.queue for job in self.jobs.values())}:
+            _warn_if_unfair(flow_queue, step_queue)
         return events
 
     def _message_for_job(self, job: JobDefinition, call: ParallelCall, inherited: Headers, priority: int) -> Message:
@@ -207,6 +212,27 @@ class ParallelItems(Struct):
                 retry_for=self.options.retry_for or UNSET,
             )
         return payload
+
+
+def _warn_if_unfair(flow_queue: Queue[Any], step_queue: Queue[Any]) -> None:
+    """Warns if a flow's tenants take turns, but its steps wait in a queue where they do not."""
+    option = _tenant_option(flow_queue)
+    if option is None or step_queue.inherits_tenants or _tenant_option(step_queue) is not None:
+        return
+    warn_once(
+        flow_queue.name,
+        f"has {option}, which does not apply to its steps in the queue {step_queue.name}. One tenant's backlog there "
+        f"delays all other tenants. Pass the tenant to {step_queue.name}, and give it its own fair_by, or limit_by "
+        "with a limit",
+    )
+
+
+def _tenant_option(queue: Queue[Any]) -> str | None:
+    """Returns the name of the option that makes a queue's tenants take turns, or None if it has none."""
+    for option in ("fair_by", "limit_by"):
+        if queue.specification[option] is not None:
+            return option
+    return None
 
 
 def listed(items: Iterable[Any]) -> list[Any]:
