@@ -442,20 +442,72 @@ def test_a_soft_time_limit_interrupts_a_query_during_the_shutdown(local: Project
 def test_task_unknown_and_task_rejected_are_sent(local: Project) -> None:
     source = """
         @signals.task_unknown.connect
-        def unknown(name, id, message, exc, **_):
-            record("unknown", name, id, message.headers["id"], type(exc).__name__)
+        def unknown(sender, name, id, message, exc, **_):
+            record("unknown", name, id, message.headers["id"], type(exc).__name__, sender.app.main)
+            record("arguments", message.payload[0])
 
         @signals.task_rejected.connect
-        def rejected(message, exc, **_):
-            record("rejected", message.properties["correlation_id"], type(exc).__name__)
+        def rejected(sender, message, exc, **_):
+            record("rejected", message.properties["correlation_id"], type(exc).__name__, sender.app.main)
+            try:
+                message.decode()
+            except type(exc):
+                record("not unpickled", message.content_type, bool(message.body))
         """
     shop = Shop(local, source)
-    shop.python('app.send_task("new", task_id="a"); note.apply_async(task_id="b", serializer="pickle")')
+    shop.python('app.send_task("new", [7], task_id="a"); note.apply_async(task_id="b", serializer="pickle")')
     impatient = (
         "import runpy, postroom.base.policy.verdict as verdict; verdict.NEWER_CODE_TIMEOUT = -1.0;"
         "runpy.run_module('postroom', run_name='__main__')"
     )
     with shop.worker(command=("-c", impatient)):
         shop.until(lambda: len(shop.dead()) == 2)
-    assert shop.records("unknown") == [["new", "a", "a", "NotRegistered"]]
-    assert shop.records("rejected") == [["b", "ContentDisallowed"]]
+    assert shop.records("unknown") == [["new", "a", "a", "NotRegistered", "tasks"]]
+    assert shop.records("arguments") == [[[7]]]
+    assert shop.records("rejected") == [["b", "ContentDisallowed", "tasks"]]
+    assert shop.records("not unpickled") == [["application/x-python-serialize", True]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"serializer": "pickle"}, {"compression": "gzip"}], ids=str)
+def test_task_received_gets_celerys_request_with_the_attributes_of_a_context(local: Project, options: dict) -> None:
+    source = """
+        app.conf.accept_content = ["json", "pickle"]
+
+        @signals.task_received.connect
+        def received(sender, request, **_):
+            from celery.worker.request import Request
+
+            if request.name != "tasks.greet":
+                return
+            record("types", isinstance(request, Request), request.task.name, request.expires.year, sender.app.main)
+            record("request", request.task_id, request.info()["args"], request.message.payload[0])
+            record("headers", request.request_dict["tenant"], request.message.headers["tenant"])
+            record("context", request.retries, request.tenant, request.headers["tenant"], request.get("task"))
+            record("canvas", request.callbacks[0]["task"], request.chord, hasattr(request, "absent"))
+            request.kwargs["language"] = "de"
+            request.request_dict["tenant"] = "changed"
+
+        @app.task(bind=True)
+        def greet(self, name, language="en"):
+            record("task", name, language, self.request.tenant)
+        """
+    shop = Shop(local, source)
+    shop.python(f"""
+        from datetime import UTC, datetime
+        greet.apply_async(
+            ["Ada"], task_id="it", headers={{"tenant": "a"}}, expires=datetime(2100, 6, 1, tzinfo=UTC),
+            link=note.si("linked"), **{options},
+        )
+        """)
+    with shop.worker():
+        shop.until(lambda: shop.records("linked"))
+    assert shop.records() == [
+        ["types", True, "tasks.greet", 2100, "tasks"],
+        ["request", "it", ["Ada"], ["Ada"]],
+        ["headers", "a", "a"],
+        ["context", 0, "a", "a", "tasks.greet"],
+        ["canvas", "tasks.note", None, False],
+        ["task", "Ada", "de", "changed"],
+        ["linked"],
+    ]

@@ -47,8 +47,9 @@ class ResultNotStored(Exception):
     """A task has succeeded and its callbacks are published, but the result backend has failed to store its result."""
 
 
-def record(app: Celery, ending: Ending) -> None:
-    """Records an ending that the task's handler has not seen, unless the task has ended before."""
+def record(app: Celery, ending: Ending, sender: object) -> None:
+    """Records an ending that the task's handler has not seen, unless the task has ended before. ``sender`` stands for
+    Celery's consumer in signals."""
     message = ending.message
     if not message.body:
         mark_as_revoked(app, message.id)
@@ -67,7 +68,8 @@ def record(app: Celery, ending: Ending) -> None:
     elif call.task not in app.tasks:
         error = NotRegistered(call.task)
         fail(task, request, error)
-        signals.task_unknown.send(sender=None, message=envelope_of(call), exc=error, name=call.task, id=request["id"])
+        envelope = envelope_of(call, prepare_accept_content(app.conf.accept_content))
+        signals.task_unknown.send(sender=sender, message=envelope, exc=error, name=call.task, id=request["id"])
     elif not has_ended(task, request, [states.SUCCESS]):  # after a stored failure, the errbacks may be missing
         fail(task, request, _exception_of(task, h.text(message.headers, h.LAST_ERROR)))
 

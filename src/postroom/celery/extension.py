@@ -121,7 +121,7 @@ class CeleryExtension(Extension):
         return Interest.UNSEEN if queue.startswith(CELERY_PREFIX) else Interest.NONE
 
     def on_ended(self, ending: Ending) -> None:
-        endings.record(self.app, ending)
+        endings.record(self.app, ending, self._sender)
 
     def event_names(self) -> Iterator[tuple[str, str]]:
         for name, task in self.app.tasks.items():
@@ -145,7 +145,14 @@ class CeleryExtension(Extension):
     def _runner(self) -> "TaskRunner":
         from .worker import TaskRunner
 
-        return TaskRunner(self.app)
+        return TaskRunner(self.app, self._sender)
+
+    @cached_property
+    def _sender(self) -> "Lifecycle":
+        """Stands for Celery's consumer in signals, also in a process that has started no worker, such as a test."""
+        from .lifecycle import Lifecycle
+
+        return self._lifecycle or Lifecycle(self.app, PoolFlags())
 
     @cached_property
     def _start_intervals(self) -> dict[str, float]:

@@ -97,8 +97,7 @@ def body_of(message: TaskMessage, accept: Collection[str] | None) -> tuple[Any, 
         kwargs = _loads(message.kwargs)
         canvas = None if message.canvas is _NO_FIELDS else _loads(message.canvas)
     else:  # the application refuses JSON, or has registered a decoder of its own
-        data = b"[%b,%b,%b]" % (bytes(message.args), bytes(message.kwargs), bytes(message.canvas))
-        args, kwargs, canvas = serialization.loads(data, JSON, "utf-8", accept)
+        args, kwargs, canvas = serialization.loads(_json_body(message), JSON, "utf-8", accept)
     return args, kwargs, _USUAL_CANVAS | (canvas or {})
 
 
@@ -129,10 +128,29 @@ def add_body(request: dict[str, Any], message: TaskMessage, accept: Collection[s
     request.update(canvas, args=args, kwargs=kwargs)
 
 
-def envelope_of(message: TaskMessage) -> Message:
-    """Returns kombu's message for the receivers of a signal. It has neither a body nor a channel."""
+def envelope_of(message: TaskMessage, accept: Collection[str] | None) -> Message:
+    """Returns kombu's message for the receivers of a signal. It has no channel, and decodes its body only if
+    ``accept`` has its content type."""
+    encoded = message.encoded
+    if encoded is None:
+        body, content_type, content_encoding = _json_body(message), JSON, "utf-8"
+    else:
+        body = base64.b64decode(encoded.data)
+        content_type, content_encoding = encoded.content_type, encoded.content_encoding
     properties = properties_of(message)
-    return Message(headers=headers_of(message), properties=properties, delivery_info=properties.get("delivery_info"))
+    return Message(
+        body,
+        content_type=content_type,
+        content_encoding=content_encoding,
+        headers=headers_of(message),
+        properties=properties,
+        delivery_info=properties.get("delivery_info"),
+        accept=accept,
+    )
+
+
+def _json_body(message: TaskMessage) -> bytes:
+    return b"[%b,%b,%b]" % (bytes(message.args), bytes(message.kwargs), bytes(message.canvas))
 
 
 def _dumps(value: Mapping[str, Any]) -> Raw:

@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 from billiard.einfo import ExceptionWithTraceback
 from celery import Celery, Task, exceptions, signals, states
 from celery.app import trace
-from celery.app.task import Context
 from celery.utils.nodenames import default_nodename
 from celery.utils.time import maybe_make_aware
 from kombu.exceptions import ContentDisallowed, DecodeError
@@ -53,10 +52,12 @@ class TaskFailed(Bury):
 
 
 class TaskRunner:
-    """Runs the tasks of ``app``. It reads Celery's settings once, because each look at them is slow."""
+    """Runs the tasks of ``app``. It reads Celery's settings once, because each look at them is slow.
+    ``sender`` stands for Celery's consumer in signals."""
 
-    def __init__(self, app: Celery) -> None:
+    def __init__(self, app: Celery, sender: object) -> None:
         self._app = app
+        self._sender = sender
         self._accept = prepare_accept_content(app.conf.accept_content)
         self._time_limit, self._soft_time_limit = app.conf.task_time_limit, app.conf.task_soft_time_limit
         self._hostname = default_nodename(None)
@@ -78,7 +79,11 @@ class TaskRunner:
             endings.revoke(task, request, "expired")
             raise TooLate("it has expired")
         if signals.task_received.receivers:
-            signals.task_received.send(sender=None, request=Context(request, name=task.name, task_name=task.name))
+            from .request import ReceivedRequest  # it imports Celery's whole worker
+
+            received = ReceivedRequest(task, request, message, self._accept)
+            signals.task_received.send(sender=self._sender, request=received)
+            request = received.request_dict  # as in Celery, the task sees what the receivers have changed
         attempt.max_attempts = 1  # from here on it has started, even if Celery then fails to store its result
         if hard or soft:
             _set_time_limits(attempt, hard, soft)
@@ -119,7 +124,7 @@ class TaskRunner:
             advice = ""
             if isinstance(error, ContentDisallowed):
                 advice = ": add it to accept_content"
-                signals.task_rejected.send(sender=None, message=envelope_of(message), exc=error)
+                signals.task_rejected.send(sender=self._sender, message=envelope_of(message, self._accept), exc=error)
             raise Bury(exception_text.sentence(error) + advice) from error
         return request
 
