@@ -12,6 +12,7 @@ from postroom.base.url import masked_url
 from postroom.base.wire.reserved_names import celery_queue
 from postroom.errors import BrokerError, PostroomError
 
+from . import redis_source
 from .publishing import publish_task
 from .queues import names
 
@@ -29,27 +30,37 @@ def move(app: Celery, url: str, queues: list[str], progress: Callable[[int], Non
     if url.startswith("postroom:"):
         raise PostroomError("--from-celery takes the broker_url that Celery had before, such as redis://localhost")
     total = 0
-    left: list[str] = []
+    left: dict[str, str] = {}  # describes what stays in each queue or key
     with app.connection_for_read(url) as connection:
         try:
             connection.ensure_connection(max_retries=1)
-            queues = queues or names(app)
-            _refuse_workers(app, connection, queues)
-            _restore_unacknowledged(connection.default_channel)
-            for queue in queues:
+            is_redis = connection.transport.driver_type == "redis"
+            selected = queues or names(app)
+            _refuse_workers(app, connection, selected)
+            if is_redis:
+                redis_source.restore_unacknowledged(app, connection.default_channel)
+            for queue in selected:
                 before = total
                 for _ in _move_queue(app, connection, queue, left):
                     total += 1
                     progress(total)
                 yield celery_queue(queue), total - before
-            if delayed := _count_delayed(connection):
-                left.append(f"{pluralize(delayed, 'task')} in the queues celery_delayed_*, until they are due")
+            if is_redis:
+                remaining = redis_source.find_remaining(connection.default_channel, selected, is_all=not queues)
+            else:
+                remaining = _find_remaining_in_rabbitmq(connection, selected)
+            for place, description in remaining:
+                left.setdefault(place, description)
         except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
             raise PostroomError(f"Celery's broker {masked_url(url)} cannot be used: {error}") from error
     if left:
-        raise PostroomError(
-            f"{masked_url(url)} still has {'; '.join(left)}. Run this again later, or a worker of Celery"
-        )
+        advice = "Run this again later, or a worker of Celery"
+        if is_redis:
+            advice = (
+                "Set broker_transport_options as they were before, such as sep and priority_steps, and run this "
+                "again. Name a queue as an argument if the application does not name it. Or run a worker of Celery"
+            )
+        raise PostroomError(f"{masked_url(url)} still has {'; '.join(left.values())}. {advice}")
 
 
 def _refuse_workers(app: Celery, connection: Any, queues: list[str]) -> None:
@@ -67,14 +78,7 @@ def _refuse_workers(app: Celery, connection: Any, queues: list[str]) -> None:
         raise PostroomError(f"Celery's workers still run ({', '.join(running)}): stop them, then run this again")
 
 
-def _restore_unacknowledged(channel: Any) -> None:
-    """Requeues what killed workers have held, on Redis. It would otherwise wait for its visibility timeout."""
-    if hasattr(channel, "unacked_key"):
-        for tag in channel.client.zrange(channel.unacked_index_key, 0, -1):
-            channel.qos.restore_by_tag(tag)
-
-
-def _move_queue(app: Celery, connection: Any, queue: str, left: list[str]) -> Iterator[None]:
+def _move_queue(app: Celery, connection: Any, queue: str, left: dict[str, str]) -> Iterator[None]:
     """Moves the tasks of one queue into Postroom, and yields after each. Messages that cannot be moved are requeued,
     and described in ``left``."""
     if connection.transport.driver_type == "amqp" and _read_queue_counts(connection, queue) is None:
@@ -91,7 +95,7 @@ def _move_queue(app: Celery, connection: Any, queue: str, left: list[str]) -> It
         for message, _ in refused:
             message.requeue()
     if refused:
-        left.append(f"{pluralize(len(refused), 'message')} in {queue}, the first because {refused[0][1]}")
+        left[queue] = f"{pluralize(len(refused), 'message')} in {queue}, the first because {refused[0][1]}"
 
 
 def _publish(app: Celery, queue: str, message: Any) -> str:
@@ -116,10 +120,23 @@ def _publish(app: Celery, queue: str, message: Any) -> str:
     return ""
 
 
+def _find_remaining_in_rabbitmq(connection: Any, queues: list[str]) -> Iterator[tuple[str, str]]:
+    """Yields each place that still has tasks, with a description. The queues are counted last, because a delayed task
+    may have become due during the move."""
+    if connection.transport.driver_type != "amqp":
+        return
+    if delayed := _count_delayed(connection):
+        yield "celery_delayed_*", f"{pluralize(delayed, 'task')} in the queues celery_delayed_*, until they are due"
+    for queue in queues:
+        counts = _read_queue_counts(connection, queue)
+        if counts is not None and counts.message_count:
+            yield queue, f"{pluralize(counts.message_count, 'message')} in {queue}, which arrived during the move"
+
+
 def _count_delayed(connection: Any) -> int:
-    if connection.transport.driver_type != "amqp" or _read_queue_counts(connection, "celery_delayed_0") is None:
+    if _read_queue_counts(connection, "celery_delayed_0") is None:
         return 0
-    levels = (_read_queue_counts(connection, f"celery_delayed_{level}") for level in range(DELAY_LEVELS))
+    levels = (_read_queue_counts(connection, f"celery_delayed_{level}") for level in reversed(range(DELAY_LEVELS)))
     return sum(counts.message_count for counts in levels if counts is not None)
 
 

@@ -8,6 +8,7 @@ Stop the workers of the other broker first. You can interrupt the command and ru
 500 may be duplicated, with the same id.
 """
 
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -100,3 +101,9 @@ def _from_celery(broker: Broker, args: Any) -> None:
                 record(broker, args, "move", queue, f"moved {pluralize(tasks, 'task')} into {queue}")
                 progress.wipe()
                 show(f"{safe(queue)}: {pluralize(tasks, 'task')} moved", flush=True)
+    if not args.names and not args.from_celery.startswith(("redis", "sentinel")):
+        show(
+            "This broker does not list its queues, so only those that the application names were moved. Look for "
+            "others, on RabbitMQ with rabbitmqctl list_queues, and name them as arguments.",
+            file=sys.stderr,
+        )
