@@ -1,6 +1,8 @@
 """Finds what a Celery application has set up that cannot work on Postroom, or has no effect there."""
 
+import inspect
 import logging
+import os
 import re
 import sys
 from collections import defaultdict
@@ -34,6 +36,8 @@ STEP_METHODS: Final = (
     *("register_with_event_loop", "get_consumers"),
 )
 PICKLE: Final = ("pickle", "application/x-python-serialize")
+COMPARISON: Final = re.compile(rb"startswith\(| in |[=!]=")
+FORMER_SCHEME: Final = re.compile(rb"""["'](rediss?|sentinel|(py)?amqps?)(:|://)?["']""")
 
 
 class Doctor(Extension):
@@ -62,7 +66,7 @@ class Doctor(Extension):
         yield Finding.ok(ABOUT, f"the application has {pluralize(len(own_tasks(app)), 'task')}")
         yield from _check_structure(app)
         yield from _group_by_reason(list(not_honoured(app)))
-        for check in (_check_pickle, _check_side_effects, _check_monitoring):
+        for check in (_check_pickle, _check_side_effects, _check_monitoring, _check_url_conditions):
             yield from check(app)
         if broker is not None:
             yield from _check_unnamed_queues(broker)
@@ -198,7 +202,7 @@ def _check_side_effects(app: Celery) -> Iterator[Finding]:
         for task in own_tasks(app)
         if not hasattr(task, "outbox") and joins_by_default(task)
         for base in type(task).__mro__
-        if vars(base).keys() & {"apply_async", "delay"} and not base.__module__.startswith("celery.")
+        if _may_have_side_effects(base)
     }
     if classes:
         yield Finding.warning(
@@ -207,6 +211,32 @@ def _check_side_effects(app: Celery) -> Iterator[Finding]:
             "rollback drops the task, but "
             "does not undo what they did outside the database, such as taking a lock",
             "give the class outbox=False if it has such a side effect, and otherwise outbox=True",
+        )
+
+
+def _may_have_side_effects(task_class: type) -> bool:
+    """Returns whether a class overrides how its tasks are published. A method that calls ``on_commit`` does not
+    count, because a rollback has dropped its tasks on Celery's broker too."""
+    if task_class.__module__.startswith("celery."):
+        return False
+    methods = [vars(task_class)[name] for name in ("apply_async", "delay") if name in vars(task_class)]
+    codes = [getattr(inspect.unwrap(method), "__code__", None) for method in methods]
+    return any(code is None or "on_commit" not in code.co_names for code in codes)
+
+
+def _check_url_conditions(app: Celery) -> Iterator[Finding]:
+    """Yields a warning for the modules that test the broker's URL for Redis or RabbitMQ, but not for Postroom."""
+    modules = []
+    for name, source in _project_sources(app):
+        conditions = b"\n".join(line for line in source.splitlines() if b"broker" in line and COMPARISON.search(line))
+        if FORMER_SCHEME.search(conditions) and b"postroom" not in conditions:
+            modules.append(name)
+    if modules:
+        yield Finding.warning(
+            ABOUT,
+            "these modules seem to test the broker's URL for Redis or RabbitMQ, so priorities or other settings may "
+            f"have changed with it: {_abbreviate_names(modules)}",
+            "give postroom:// the same values as your former broker",
         )
 
 
@@ -225,20 +255,32 @@ def _check_monitoring(app: Celery) -> Iterator[Finding]:
 
 
 def _redis_readers(app: Celery) -> list[str]:
-    """Returns the imported modules, in the packages that have tasks, that mention Celery and read Redis's lists."""
-    packages = {task.__module__.partition(".")[0] for task in app.tasks.values()} - {"celery", "postroom"}
+    """Returns the project's modules that mention Celery and read Redis's lists."""
     readers = []
+    for name, source in _project_sources(app):
+        has_channel = b".client.llen(" in source or re.search(rb"channel(\(\))?\.client\b", source)  # its llen works
+        reads_tasks = any(marker in source for marker in (b".lrange(", b".lindex(", b'"unacked"'))
+        reads_length = b".llen(" in source and not has_channel
+        if (reads_tasks or reads_length) and b"celery" in source:
+            readers.append(name)
+    return readers
+
+
+def _project_sources(app: Celery) -> Iterator[tuple[str, bytes]]:
+    """Yields the name and the lowercase source of each imported module in the packages that have the tasks, the
+    application or its settings."""
+    modules = [task.__module__ for task in app.tasks.values()]
+    modules.append(current().configuration.celery() or "")
+    modules.append(os.environ.get("DJANGO_SETTINGS_MODULE", ""))
+    modules.append(os.environ.get("CELERY_CONFIG_MODULE", "celeryconfig"))
+    packages = {re.split("[.:]", module)[0] for module in modules} - {"celery", "postroom"}
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] in packages and (path := getattr(module, "__file__", None)):
             try:
-                code = Path(path).read_bytes().lower()
+                source = Path(path).read_bytes()
             except OSError:  # it is in an archive
                 continue
-            has_channel = b".client.llen(" in code or re.search(rb"channel(\(\))?\.client\b", code)  # its llen works
-            reads = b".lrange(" in code or b'"unacked"' in code or (b".llen(" in code and not has_channel)
-            if reads and b"celery" in code:
-                readers.append(name)
-    return readers
+            yield name, source.lower()
 
 
 def _check_unnamed_queues(broker: Broker) -> Iterator[Finding]:
