@@ -63,6 +63,7 @@ _INTRODUCTIONS: Final[dict[str, str]] = {
 """What precedes the remedies."""
 
 _OTHER_REASONS: Final[dict[tuple[str, str], str]] = {
+    (Bottleneck.POOL, DeclaredBy.CELERY): "which fills the pool: raise -c",
     (Bottleneck.DECLARED, DeclaredBy.CELERY): "which is fixed for this queue: start another worker",
     (Bottleneck.DECLARED, DeclaredBy.POSTROOM): "which is fixed for this queue: start another worker",
     # Only the queues of the email app grow.

@@ -10,6 +10,7 @@ import postroom
 from postroom import BatchWorker, assign_queue, job
 from postroom.base.bottlenecks import explain
 from postroom.base.policy.report import Bottleneck
+from postroom.base.text.advice import DeclaredBy, QueueTraits
 from postroom.core.queues import registry
 from postroom.core.queues.option_table import OPTIONS
 
@@ -45,6 +46,10 @@ def test_advice_follows_the_declaration() -> None:
     assert reason("shared", Bottleneck.FAILURES).endswith("set limit= or rate= on the Queue")
     assert reason("assigned", Bottleneck.DECLARED).endswith("concurrency= or processes= in assign_queue")
     assert "concurrency" not in reason("batches", Bottleneck.DECLARED)
+
+
+def test_users_of_celery_are_told_to_raise_their_own_flag() -> None:
+    assert explain(Bottleneck.POOL, QueueTraits(DeclaredBy.CELERY), slots=2).endswith("fills the pool: raise -c")
 
 
 @pytest.mark.medium
