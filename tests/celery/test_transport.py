@@ -86,3 +86,24 @@ def test_a_channel_counts_and_purges_a_queue(caller):
         assert (channel.client.llen("celery"), channel.client.llen("unused")) == (2, 0)
         assert tuple(channel.queue_declare("celery", passive=True)) == ("celery", 2, 0)
     assert (app.control.purge(), app.control.purge()) == (3, 0)
+
+
+def test_code_that_tests_for_a_redis_client_finds_one_only_if_it_would_work(caller):
+    def length(channel):
+        return channel.client.llen("celery") if hasattr(channel, "client") else "skipped"
+
+    def length_and_oldest(channel):
+        if hasattr(channel, "client") and channel.client is not None:
+            return channel.client.llen("celery"), channel.client.lindex("celery", -1)
+        return "skipped"
+
+    def contents(channel):
+        client = getattr(channel, "client", None)
+        return [client.lrange(name, 0, -1) for name in ["celery"]] if client else "skipped"
+
+    record.delay("a")
+    with app.connection_for_read() as connection:
+        channel = connection.channel()
+        assert (length(channel), length_and_oldest(channel), contents(channel)) == (1, "skipped", "skipped")
+        with pytest.raises(AttributeError, match="but not lindex"):
+            channel.client.lindex("celery", -1)

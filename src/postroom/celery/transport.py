@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
+from types import CodeType
 from typing import Any, Final, NoReturn
 
 from celery import Celery
@@ -27,6 +28,9 @@ from .publishing import publish_task
 
 PIDBOX: Final = ".pidbox"
 """Ends the names of the exchanges and queues for control commands and their replies."""
+
+MISSING_REDIS_COMMANDS: Final = frozenset({"lindex", "lrange", "hlen", "hgetall", "hvals", "zcard", "zrange"})
+"""The commands that read kombu's tasks from Redis, and that the stand-in for its client does not answer."""
 
 _binding: Final = threading.Lock()
 
@@ -137,6 +141,12 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
 
     @property
     def client(self) -> "_RedisClientStandIn":
+        """Stands for the Redis client. A function that tests for this attribute, and would then use a command that
+        is missing, does not find it. So it skips its code for Redis, as it does on RabbitMQ."""
+        caller = sys._getframe(1).f_code
+        tests_for_client = "client" in caller.co_consts  # as the argument of hasattr or getattr
+        if tests_for_client and _uses_missing_command(caller):
+            raise AttributeError("the broker is Postroom, which has no Redis client: use postroom.queue_figures")
         return _RedisClientStandIn()
 
 
@@ -193,6 +203,12 @@ class _RedisClientStandIn:
             f"the broker is Postroom, which answers llen and ping of Redis's commands, but not {name}: "
             "use postroom.queue_figures, or connect to Redis yourself"
         )
+
+
+def _uses_missing_command(code: CodeType) -> bool:
+    if MISSING_REDIS_COMMANDS.intersection(code.co_names):
+        return True
+    return any(_uses_missing_command(inner) for inner in code.co_consts if isinstance(inner, CodeType))
 
 
 def _app() -> Celery:
