@@ -38,7 +38,9 @@ def test_publish_streams_lines_and_stops_at_a_bad_one(project: Project) -> None:
     assert project.ok("publish", project.invites, stdin=lines + "\n") == f"2,500 jobs enqueued in {project.invites}\n"
     refused = project.command("publish", project.invites, stdin=f'{TEAM_7}\n\n{{"email": 3}}\n{TEAM_7}\n')
     assert refused.status == 1
-    assert re.fullmatch(r"postroom: line 3: .*`str`.*\. 1 job enqueued, but not this line .*it\n", refused.err)
+    assert re.fullmatch(
+        r"postroom: line 3: .*email must be a text\. 1 job enqueued, but not this line .*it\n", refused.err
+    )
     refused = project.command("publish", project.invites, stdin=f"{TEAM_7}\n{{\n")
     assert "line 2: not JSON" in refused.err
     assert "1 job enqueued" in refused.err
