@@ -115,7 +115,7 @@ def _find_choices(members: list[Any]) -> list[Any]:
         elif get_origin(member) is Literal:
             choices += get_args(member)
         elif isinstance(member, EnumType) and not issubclass(member, Flag):  # Flags can be combined.
-            choices += list(member)
+            choices += member.__members__.values()
         else:
             return []
     if choices == [None] or not all(isinstance(_to_data(choice), str | int | float | None) for choice in choices):
