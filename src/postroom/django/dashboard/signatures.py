@@ -3,7 +3,7 @@
 import inspect
 import re
 from contextlib import suppress
-from enum import Enum, EnumType, Flag
+from enum import Enum, Flag
 from types import NoneType
 from typing import Any, Final, Literal, get_args, get_origin
 
@@ -114,8 +114,8 @@ def _find_choices(members: list[Any]) -> list[Any]:
             choices += [True, False]
         elif get_origin(member) is Literal:
             choices += get_args(member)
-        elif isinstance(member, EnumType) and not issubclass(member, Flag):  # Flags can be combined.
-            choices += member.__members__.values()
+        elif isinstance(member, type) and issubclass(member, Enum) and not issubclass(member, Flag):  # Flags combine.
+            choices += list(member)
         else:
             return []
     if choices == [None] or not all(isinstance(_to_data(choice), str | int | float | None) for choice in choices):
