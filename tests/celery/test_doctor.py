@@ -110,10 +110,8 @@ def receive(**_): ...
 
 
 def findings(app):
-    """Returns the warnings and problems as lines. This module only seems to read from Redis."""
-    new_findings = [
-        each for each in Doctor(app).diagnose(None) if each.level != "ok" and "from Redis" not in each.what
-    ]
+    """Returns the warnings and problems as lines. It leaves out those about the source of the imported tests."""
+    new_findings = [each for each in Doctor(app).diagnose(None) if each.level != "ok" and ": tests." not in each.what]
     return [f"{each.level}: {each.what}: {each.remedy}" for each in new_findings]
 
 
