@@ -41,11 +41,13 @@ class CancelMode(enum.StrEnum):
 
 
 class CancelQuestion(Struct, frozen=True):
-    """Asks consumers to cancel an event. ``how`` is a ``CancelMode``, or a value that only a newer version knows."""
+    """Asks consumers to cancel an event. ``how`` is a ``CancelMode``, or a value that only a newer version knows.
+    Events that were published after ``requested_at`` are spared. Release 0.9 and earlier ignore that field."""
 
     queue: str
     event: str
     how: str
+    requested_at: float | None = None
 
 
 class StatusQuestion(Struct, frozen=True):

@@ -434,6 +434,13 @@ def test_a_cancelled_event_that_waits_is_never_delivered(site: Site, broker: Bro
     assert sorted(ids(site.consumer().take(queue, 4))) == sorted(ids([sent[0], sent[3], *later[1:]]))
 
 
+def test_a_cancellation_spares_a_later_event_with_its_id(site: Site, broker: Broker, queue: str) -> None:
+    broker.publish(queue, [first := message()], 0, TIMEOUT)
+    assert broker.cancel(queue, first.id, running=False).answer is not False
+    broker.publish(queue, [Message(first.id, b'"later"', {}, time.time())], 0, TIMEOUT)
+    assert [delivery.message.body for delivery in site.consumer().take(queue, 1)] == [b'"later"']
+
+
 def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str) -> None:
     held, dead, ready = sent = messages(3)
     broker.publish(queue, sent, 0, TIMEOUT)

@@ -4,6 +4,7 @@ import asyncio
 import time
 from contextlib import closing
 
+import pika
 import pytest
 
 from postroom.base.wire.states import EventState
@@ -161,3 +162,18 @@ def test_a_move_deletes_cancelled_events_and_keeps_dead_letters(rabbit_vhost: st
         broker.move_out(queue, lambda events, delay, dead: moved[dead].extend(ids(events)))
         assert moved == {False: ids(sent[1:]), True: ids(sent[:1])}
         assert broker.peek(queue, 3) == []
+
+
+@pytest.mark.medium
+def test_a_cancellation_holds_for_an_event_without_a_timestamp(rabbit_vhost: str) -> None:
+    """Such an event gets the time at which it is read, which is always after its cancellation."""
+    queue, moved = new_queue(), []
+    with closing(connect(rabbit_vhost)) as broker, pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as other:
+        broker.declare(queue)
+        channel = other.channel()
+        channel.confirm_delivery()
+        for event_id in ("cancelled", "kept"):
+            channel.basic_publish("", queue, b"{}", pika.BasicProperties(message_id=event_id))
+        assert broker.cancel(queue, "cancelled", running=False).answer is None
+        broker.move_out(queue, lambda events, delay, dead: moved.extend(ids(events)))
+        assert moved == ["kept"]

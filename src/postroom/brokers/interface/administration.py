@@ -31,10 +31,18 @@ class Administration(ABC):
 
     @abstractmethod
     def cancel(
-        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+        self,
+        queue: str,
+        event_id: str,
+        running: bool,
+        on_deleted: DeletedCallback = ignore_deleted,
+        requested_at: float | None = None,
     ) -> CancelOutcome:
         """Deletes an event that is delayed, ready or prefetched. With ``running``, also stops a running one.
-        ``on_deleted`` gets the cancelled event if the broker can read it. Raises BrokerError."""
+        ``on_deleted`` gets the cancelled event if the broker can read it. Raises BrokerError.
+
+        ``requested_at`` is when the application asked for the cancellation, by default now. A broker that deletes the
+        event only on its arrival spares events that were published after that time."""
 
     def cancel_many(
         self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback = ignore_deleted

@@ -265,7 +265,12 @@ class MemoryBroker(Broker):
         return apply_debounce(found_ready(message, self.clock()), queue.lines.state, self.clock())
 
     def cancel(
-        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+        self,
+        queue: str,
+        event_id: str,
+        running: bool,
+        on_deleted: DeletedCallback = ignore_deleted,
+        requested_at: float | None = None,
     ) -> CancelOutcome:
         with self.lock:
             event = self.find(queue, event_id)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 from msgspec import structs
 
 from postroom.base.policy.overlap import UnfinishedEvents
+from postroom.base.system import time_of_day
 from postroom.base.url import masked
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
@@ -238,7 +239,12 @@ class RabbitMQBroker(Broker):
         return None if letter is None else InspectedEvent(EventState.DEAD, letter)
 
     def cancel(
-        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+        self,
+        queue: str,
+        event_id: str,
+        running: bool,
+        on_deleted: DeletedCallback = ignore_deleted,
+        requested_at: float | None = None,
     ) -> CancelOutcome:
         """Deletes a delayed event, or asks the consumers to cancel it. If no consumer has the event, records its id
         so that they delete it on arrival.
@@ -253,12 +259,13 @@ class RabbitMQBroker(Broker):
             return CancelOutcome.TOO_LATE
         if outcome is not CancelOutcome.UNCONFIRMED:
             return outcome
-        message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, event_id))
+        requested_at = requested_at or time_of_day.now()
+        message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, event_id), requested_at)
         try:
             self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
         except PublishError as error:
             raise BrokerError(f"{queue} {event_id} is not cancelled, and may run: {error}") from error
-        self._request(notices.publish_cancelled, queue, event_id)
+        self._request(notices.publish_cancelled, queue, event_id, requested_at)
         return CancelOutcome.MARKED
 
     def cancel_many(
@@ -274,11 +281,11 @@ class RabbitMQBroker(Broker):
     def discard_items(self, queue: str, prefix: str) -> None:
         """Records the prefix like the id of a cancelled event, so that consumers delete the items on arrival."""
         try:
-            message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, prefix))
+            message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, prefix), time.time())
             self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
         except PublishError as error:
             raise BrokerError(f"the cancelled steps in {queue} cannot be recorded: {error}") from error
-        self._request(notices.publish_cancelled, queue, prefix)
+        self._request(notices.publish_cancelled, queue, prefix, message.published)
         self._discard_held_items(queue, prefix)
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:

@@ -1,7 +1,8 @@
 """Events that were cancelled while they waited in their queues.
 
 RabbitMQ cannot delete a single message, so a stream records the ids of these events. Consumers read it when they
-connect, learn of new ids through ``postroom.control``, and delete such an event when it arrives.
+connect, learn of new ids through ``postroom.control``, and delete such an event when it arrives. An event
+that was published after the cancellation is spared, so that an id can be used again.
 
 A consumer that can reach no replica of the stream takes no events. If RabbitMQ has lost the stream for good, an
 operator must delete it.
@@ -24,6 +25,7 @@ from . import streams
 from .amqp.connection import NotFound
 from .browse import QueueBrowser
 from .connecting import ConnectionFactory
+from .messages import UndatedMessage
 
 MAX_REMEMBERED: Final = 100_000
 """How many cancelled events a consumer remembers. Beyond that, the oldest may run. So may an event that was cancelled
@@ -46,8 +48,8 @@ class CancelledEvent(Struct, frozen=True):
 _decode = msgspec.json.Decoder(CancelledEvent).decode
 
 
-def entry(event: CancelledEvent) -> Message:
-    return Message(new_id(), msgspec.json.encode(event), {}, time.time())
+def entry(event: CancelledEvent, requested_at: float) -> Message:
+    return Message(new_id(), msgspec.json.encode(event), {}, requested_at)
 
 
 class CancelledEvents:
@@ -55,17 +57,20 @@ class CancelledEvents:
 
     def __init__(self, connect: ConnectionFactory) -> None:
         self._connect = connect
-        self.known: dict[CancelledEvent, None] = {}  # the oldest first
+        self.known: dict[CancelledEvent, float] = {}  # the time of each cancellation, the oldest first
 
-    def add(self, event: CancelledEvent) -> None:
-        self.known[event] = None
+    def add(self, event: CancelledEvent, requested_at: float) -> None:
+        self.known[event] = max(requested_at, self.known.pop(event, 0.0))
         if len(self.known) > MAX_REMEMBERED:
             del self.known[next(iter(self.known))]
 
     def includes(self, queue: str, event: Message) -> bool:
         """Returns whether the event was cancelled. An event that continues the work of another has the same id, and
         must run even then."""
-        return CancelledEvent(queue, event.id) in self.known and not is_continuation(event.headers)
+        requested_at = self.known.get(CancelledEvent(queue, event.id))
+        if requested_at is None or is_continuation(event.headers):
+            return False
+        return event.published <= requested_at or isinstance(event, UndatedMessage)
 
     def is_discarded_item(self, queue: str, event: Message) -> bool:
         """Returns whether the event is an item for which its flow no longer waits."""
@@ -92,6 +97,6 @@ class CancelledEvents:
             for stream_entry in streams.entries(browser, page):
                 last_offset = stream_entry.offset
                 with contextlib.suppress(msgspec.MsgspecError):  # Skip the first entry and those of other programs.
-                    self.add(_decode(stream_entry.message.body))
+                    self.add(_decode(stream_entry.message.body), stream_entry.message.published)
         if last_offset < offset:
             raise BrokerError(f"RabbitMQ has not handed out the stream {CANCELLED!r} within {READ_TIMEOUT:g} s")

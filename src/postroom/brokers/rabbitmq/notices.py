@@ -101,10 +101,10 @@ async def ask(
         raise BrokerError(f"the workers cannot be asked: {error}") from error
 
 
-async def publish_cancelled(connection: AMQPConnection, queue: str, event_id: str) -> None:
-    """Tells all consumers to delete this event when it arrives."""
+async def publish_cancelled(connection: AMQPConnection, queue: str, event_id: str, requested_at: float) -> None:
+    """Tells all consumers to delete this event when it arrives, unless it was published after ``requested_at``."""
     async with await connection.channel() as channel:
-        _publish(channel, CancelQuestion(queue, event_id, WHEN_IT_ARRIVES))
+        _publish(channel, CancelQuestion(queue, event_id, WHEN_IT_ARRIVES, requested_at))
 
 
 def _publish(channel: Channel, question: Question, reply_to: str | None = None) -> None:
@@ -155,4 +155,6 @@ def _decode_notice(body: bytes) -> Notice:
         return body.decode("utf-8", "replace")
     if isinstance(fields, list):
         return ReportQuestion.from_words(fields)
+    if fields.how == WHEN_IT_ARRIVES:
+        return fields
     return event_question(fields.queue, fields.event, fields.how)

@@ -334,10 +334,15 @@ class TableBroker(Broker):
     # Changes.
 
     def cancel(
-        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+        self,
+        queue: str,
+        event_id: str,
+        running: bool,
+        on_deleted: DeletedCallback = ignore_deleted,
+        requested_at: float | None = None,
     ) -> CancelOutcome:
         """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it."""
-        event = None if on_deleted is ignore_deleted else self.find(queue, event_id)
+        rows = [] if on_deleted is ignore_deleted else self._rows(self.statements.with_id, queue, event_id)
         deadline = time.monotonic() + ANSWER_TIMEOUT
         while (outcome := self._delete_waiting(queue, event_id)) is CancelOutcome.UNCONFIRMED:
             outcome = self._cancel_held(
@@ -345,8 +350,8 @@ class TableBroker(Broker):
             )
             if outcome is not CancelOutcome.UNCONFIRMED or time.monotonic() > deadline:
                 break
-        if outcome is CancelOutcome.CANCELLED and event is not None:
-            on_deleted([event.message])
+        if outcome is CancelOutcome.CANCELLED and rows:
+            on_deleted([_event_from_row(row).message for *row, _, _ in rows])
         return outcome
 
     def cancel_many(

@@ -5,14 +5,16 @@ runs to its end, unless ``running`` is set, and is not retried. At REPEATABLE RE
 published after the snapshot is not found, and the commit may raise a serialization failure.
 
 On RabbitMQ, an event may still run if its consumer is lost right after it has answered. The cancellation of a ready
-event is remembered for 7 days or 100,000 later ones, and meanwhile also deletes a new event with the same id. A call
-waits for other readers of the delayed events, and raises BrokerError if they take too long.
+event is remembered for 7 days or 100,000 later ones. It spares an event that was published after it, as the clocks of
+the two processes tell. A call waits for other readers of the delayed events, and raises BrokerError if they take too
+long.
 """
 
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from postroom.base.system import time_of_day
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.states import CancelOutcome
 from postroom.core.queues import registry
@@ -30,6 +32,7 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     For a handler with ``once=True``, a call without ``running`` or ``connection`` records the id as done, so that no
     event with this id runs for 7 days. It waits for a running event to end, and returns True or False, also in a
     Django transaction. In an open SQLAlchemy session it returns None. On a shared queue, pass the job as ``queue``.
+    To publish the id again, pass ``running=True``.
 
     Args:
         queue: A ``Queue``, its name, a job or a flow.
@@ -94,9 +97,9 @@ def _delete(request: CancelRequest) -> CancelOutcome:
         from postroom.core.outbox.connection import join_transaction  # only programs with an outbox need this
         from postroom.core.outbox.rows import insert_cancellation
 
-        join_transaction(
-            request.connection, lambda transaction: insert_cancellation(transaction, queue, event_id, running=running)
-        )
+        now = time_of_day.now()
+        insert = partial(insert_cancellation, queue=queue, event_id=event_id, running=running, requested_at=now)
+        join_transaction(request.connection, insert)
         return CancelOutcome.DEFERRED
     if request.broker is None and (database := current().database) is not None:
         return database.cancel(queue, event_id, running=running)

@@ -61,10 +61,12 @@ class DeletedEvents:
         report_cancelled(self._broker, self._queue, list(self.events.values()), Cause.DELETED, self._reason)
 
 
-def cancel_now(broker: "Broker", queue: str, event_id: str, running: bool) -> CancelOutcome:
-    """Cancels an event in the broker, and reports that. Raises BrokerError."""
+def cancel_now(
+    broker: "Broker", queue: str, event_id: str, running: bool, requested_at: float | None = None
+) -> CancelOutcome:
+    """Cancels an event as ``Broker.cancel`` does, and reports that. Raises BrokerError."""
     deleted = DeletedEvents(broker, queue)
-    outcome = broker.cancel(queue, event_id, running=running, on_deleted=deleted.add)
+    outcome = broker.cancel(queue, event_id, running=running, on_deleted=deleted.add, requested_at=requested_at)
     if outcome in (CancelOutcome.CANCELLED, CancelOutcome.MARKED):
         event = deleted.events.get(event_id) or _unread(event_id)
         report_cancelled(broker, queue, [event], Cause.DELETED if outcome else Cause.MARKED)

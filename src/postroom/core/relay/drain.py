@@ -87,7 +87,9 @@ def publish_rows(database: OutboxDatabase, rows: list[OutboxRow]) -> tuple[int, 
 def _cancel(rows: list[OutboxRow]) -> None:
     for row in rows:
         try:
-            cancel_now(broker(), row.queue, row.message.id, running=row.meta.running)
+            cancel_now(
+                broker(), row.queue, row.message.id, running=row.meta.running, requested_at=row.message.published
+            )
         except Unsupported as error:  # a retry cannot help, and would block the later rows
             log.error("%s: %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
 

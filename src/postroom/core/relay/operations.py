@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
+from postroom.base.system import time_of_day
 from postroom.base.system.windows import refuse_windows
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
@@ -115,6 +116,7 @@ class _CancelOperation(QueueOperation):
         self.queue = queue
         self._event_id = event_id
         self._running = running
+        self._requested_at = time_of_day.now()  # A session may hold the operation while the id is published again.
 
     def describe(self) -> str:
         return described_cancellation(self.queue, self._event_id)
@@ -125,7 +127,11 @@ class _CancelOperation(QueueOperation):
                 f"{self.queue}: {self._event_id} cannot be cancelled now, because jobs of this queue still wait in "
                 "the outbox: try again, or cancel it in a transaction"
             )
-        return cancel_now(broker(), self.queue, self._event_id, running=self._running)
+        return cancel_now(
+            broker(), self.queue, self._event_id, running=self._running, requested_at=self._requested_at
+        )
 
     def write(self, transaction: Transaction) -> bool:
-        return insert_cancellation(transaction, self.queue, self._event_id, running=self._running)
+        return insert_cancellation(
+            transaction, self.queue, self._event_id, running=self._running, requested_at=self._requested_at
+        )

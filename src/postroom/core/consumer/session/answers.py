@@ -65,7 +65,7 @@ class QuestionResponder:
                 return False
             if question.how == CancelMode.ITEMS:
                 return self._discard_items(question.queue, question.event)
-            return self._cancel(question.queue, question.event, CancelMode(question.how))
+            return self._cancel(question)
         reports = self._report(question.queues or self._queues)
         if question.wants_ids:
             reports = [structs.replace(report, unfinished=self._list_unfinished(report.queue)) for report in reports]
@@ -145,13 +145,16 @@ class QuestionResponder:
             self._executors.recall_unstarted(queue_name, self._in_flight.is_abandoned)  # They go to ``wait_again``.
         return True
 
-    def _cancel(self, queue_name: str, event_id: str, mode: CancelMode) -> bool | None:
+    def _cancel(self, question: CancelQuestion) -> bool | None:
         """Cancels the events with this id. Returns True if any was cancelled, False if it is too late for that, and
         None if the answer must come from another consumer."""
+        mode = CancelMode(question.how)
         cancellation = PendingCancellation(time.monotonic(), bury=mode is CancelMode.BURY)
         results = []
-        for event in self._in_flight.find(queue_name, event_id):
-            queue = self._queues[queue_name]
+        for event in self._in_flight.find(question.queue, question.event):
+            if question.requested_at is not None and event.delivery.message.published > question.requested_at:
+                continue
+            queue = self._queues[question.queue]
             if event not in queue.recovery.undecided:
                 results.append(self._cancel_event(queue, event, cancellation, mode))
             elif mode is CancelMode.UNSTARTED:
