@@ -79,6 +79,25 @@ with transaction.atomic():
 
 @pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
+def test_a_delayed_event_is_rescheduled_unless_its_id_is_blocked(shop: Shop) -> None:
+    script = """
+from django.db import transaction
+from postroom import cancel_event, queue_json_publish
+for event, number, running in [("A", 10, True), ("B", 20, False)]:
+    queue_json_publish("deposits", {"number": number, "do": "ok"}, event_id=event, delay=3600)
+    with transaction.atomic():
+        cancel_event("deposits", event, running=running)
+        queue_json_publish("deposits", {"number": number + 1, "do": "ok"}, event_id=event)
+"""
+    shop.manage("shell", "-c", script)
+    shop.consumer("deposits")
+    shop.wait_until_empty("deposits")
+    assert shop.entries() == {11: 1}
+    assert "cancel() has blocked its id" in shop.log()
+
+
+@pytest.mark.slow
+@on("sqlite", "postgres", "mariadb")
 def test_a_kill_between_commit_and_acknowledgement_repeats_no_effect(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "die"))
     assert shop.consumer("deposits").wait(TIMEOUT) < 0

@@ -23,7 +23,7 @@ from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow
 from .results.flow_rows import require_flow_rows
 from .results.outcomes import stored_outcome, stores_outcomes
-from .results.states import FlowState
+from .results.states import ENDED, FlowState
 from .results.stored_outcome import StoredOutcome
 
 log = logging.getLogger("postroom")
@@ -138,7 +138,7 @@ def recorded_drop(broker: Broker, queue: str, flow_id: str) -> EventFacts | None
 def _in_stores(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     stored = stored_outcome(broker, queue, event_id)
     # A flow ignores further events with its id. A job's dead letter may have been requeued, or its id reused.
-    if stored is not None and stored.is_flow and stored.row.state in (*SUSPENDED, FlowState.DONE):
+    if stored is not None and stored.is_flow and stored.row.state in (*SUSPENDED, *ENDED):
         return _from_row(broker, queue, event_id, stored)
     facts = _in_broker(broker, queue, event_id)
     if facts is not None and not _is_leftover(facts, stored):

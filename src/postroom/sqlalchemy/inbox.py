@@ -87,7 +87,9 @@ class SQLAlchemyInbox(SQLInbox):
 
     def record_at_commit(self, event_id: str) -> bool:
         def write(transaction: Transaction) -> None:
-            self._record_as_done(lambda statement, values, changes: transaction.execute(statement, values), event_id)
+            self._record_as_cancelled(
+                lambda statement, values, changes: transaction.execute(statement, values), event_id
+            )
 
         uses = candidates(self._binding)
         if uses:
@@ -96,7 +98,9 @@ class SQLAlchemyInbox(SQLInbox):
             name = f"the record that cancels job {event_id} of queue {self._named!r}"
             held_operations.hold(
                 uses,
-                held_operations.HeldOperation(name, write, partial(self.recording, [event_id], bool), self._binding),
+                held_operations.HeldOperation(
+                    name, write, partial(self.record_cancellation, event_id), self._binding
+                ),
             )
         return bool(uses)
 

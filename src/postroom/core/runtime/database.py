@@ -38,14 +38,18 @@ class InboxStore(Protocol):
 
     def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
         """Calls ``do`` in a transaction that first records these ids, and returns its result. An exception rolls
-        everything back. ``do`` receives the indexes of the ids that are new; of a repeated id, only the first.
+        everything back. ``do`` receives the indexes of the ids that are new; of a repeated id, only the first. If a
+        cancellation has recorded any of the ids, it raises ``CancelledId``, which is a Drop, instead.
 
         Do not implement this with a generator-based context manager. If a time limit interrupts one before its exit,
         the exit runs during garbage collection, inside the transaction of an unrelated event."""
 
+    def record_cancellation(self, event_id: str, do: Callable[[list[int]], Any] = bool) -> Any:
+        """Does what ``recording`` does, and marks the record as that of a cancellation."""
+
     def record_at_commit(self, event_id: str) -> bool:
-        """Lets the commit of the caller's transaction record an id, if there is one that ``recording`` cannot join.
-        Returns whether it did."""
+        """Lets the commit of the caller's transaction record a cancellation, if there is one that ``recording``
+        cannot join. Returns whether it did."""
 
 
 class AsyncBridge(Protocol):

@@ -4,6 +4,8 @@ The ids are inserted first, so that a concurrent duplicate waits. A further row 
 statement deletes it. So the mark is committed only if the handler ends the transaction itself, by DDL on MariaDB or
 ``executescript`` on SQLite. As long as the mark exists, the ids of the run do not count as consumed: if the run fails
 or is killed, its events run again.
+
+A cancellation records an id in the same way. The first character of the column ``run`` tells it from a run.
 """
 
 import hashlib
@@ -15,10 +17,11 @@ import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from postroom.base.databases.dialect import NOW, Dialect, error_code
-from postroom.base.signals import Retry
+from postroom.base.signals import Drop, Retry
 
 from .cleanup import Execute
 
@@ -35,6 +38,10 @@ _ABORTED: Final = "25P02"  # PostgreSQL refuses every statement after an error
 
 _LONG: Final = 1.0  # seconds that a handler may lock SQLite before we warn
 _WARNING_INTERVAL: Final = 60.0  # between two such warnings
+
+# No key begins with these prefixes of the column ``run``. Release 0.9 and earlier record a cancellation like a run.
+_RUN: Final = "?"
+_CANCELLATION: Final = "!"
 
 # The database's clock, because a wrong clock on one machine would make all machines forget their events.
 _INTO: Final = "INTO postroom_inbox (queue, event_id, at, run)"
@@ -56,6 +63,7 @@ _UNFINISHED: Final = (
     " JOIN postroom_inbox begun ON begun.queue = its.queue AND begun.event_id = its.run"
     " WHERE its.queue = %s AND its.event_id IN "
 )
+_RUNS: Final = "SELECT run FROM postroom_inbox WHERE queue = %s AND event_id IN "
 _TAKE_OVER: Final = "UPDATE postroom_inbox SET run = %s WHERE queue = %s AND event_id = %s AND run = %s"
 _FINISH: Final = "DELETE FROM postroom_inbox WHERE queue = %s AND event_id = %s"
 
@@ -63,6 +71,10 @@ _FINISH: Final = "DELETE FROM postroom_inbox WHERE queue = %s AND event_id = %s"
 # they are; all others as a digest, which looks different from every plain id.
 _PLAIN_ID = re.compile(r"[0-9A-Z_-]{1,64}")
 _PLAIN_QUEUE = re.compile(r"[0-9a-z_.-]{1,100}")
+
+
+class CancelledId(Drop):
+    """A cancellation has recorded an event's id. A batch that raises this is split until that event is alone."""
 
 
 class SQLInbox(ABC):
@@ -98,10 +110,18 @@ class SQLInbox(ABC):
         """Calls ``do`` with the indexes of the new ids, in a transaction that records them, and returns its result. A
         concurrent duplicate waits for that transaction. If the wait takes too long, or the transaction must run
         again, this raises Retry, which costs no attempt."""
+        return self._recording(_RUN, ids, do)
+
+    def record_cancellation(self, event_id: str, do: Callable[[list[int]], Any] = bool) -> Any:
+        return self._recording(_CANCELLATION, [event_id], do)
+
+    def _recording(self, prefix: str, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
         begun = False
 
-        def begin(fresh: list[int]) -> Any:
+        def begin(execute: Execute, fresh: list[int]) -> Any:
             nonlocal begun
+            if prefix == _RUN and len(fresh) < len(ids) and self._has_cancellation(execute, ids):
+                raise CancelledId("its id was cancelled")
             begun = True
             return do(fresh)
 
@@ -109,7 +129,7 @@ class SQLInbox(ABC):
         optimistic = self._dialect.vendor == "postgresql" and len(ids) > 1
         while True:
             try:
-                return self._in_transaction(lambda execute: self._record(execute, ids, begin, optimistic=optimistic))  # noqa: B023
+                return self._in_transaction(partial(self._record, prefix, ids, begin, optimistic=optimistic))
             except self._dialect.error as error:
                 code = error_code(error)
                 if code == _DUPLICATE_KEY and optimistic and not begun:
@@ -128,12 +148,19 @@ class SQLInbox(ABC):
     def record_at_commit(self, event_id: str) -> bool:
         return False
 
-    def _record(self, execute: Execute, ids: Sequence[str], do: Callable[[list[int]], Any], optimistic: bool) -> Any:
-        run = f"?{secrets.token_hex(8)}"  # unlike any key
+    def _record(
+        self,
+        prefix: str,
+        ids: Sequence[str],
+        do: Callable[[Execute, list[int]], Any],
+        execute: Execute,
+        optimistic: bool,
+    ) -> Any:
+        run = prefix + secrets.token_hex(8)
         fresh = self._begin(execute, run, ids, optimistic=optimistic)
         locked_at = time.monotonic()  # on SQLite, no other connection can write now
         try:
-            result = do(fresh)
+            result = do(execute, fresh)
         finally:
             if self._dialect.vendor == "sqlite":
                 self._warn_if_long(time.monotonic() - locked_at)
@@ -153,8 +180,13 @@ class SQLInbox(ABC):
             keys = self._unfinished(execute, run, keys)
         return sorted(places[event_key] for event_key in keys)
 
-    def _record_as_done(self, execute: Execute, event_id: str) -> None:
-        self._insert(execute, "", [key(event_id, _PLAIN_ID)], optimistic=False)
+    def _has_cancellation(self, execute: Execute, ids: Sequence[str]) -> bool:
+        keys = [key(event_id, _PLAIN_ID) for event_id in ids]
+        rows = execute(f"{_RUNS}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), changes=False)
+        return any(run.startswith(_CANCELLATION) for (run,) in rows)
+
+    def _record_as_cancelled(self, execute: Execute, event_id: str) -> None:
+        self._insert(execute, _CANCELLATION, [key(event_id, _PLAIN_ID)], optimistic=False)
 
     def _insert(self, execute: Execute, run: str, rows: list[str], optimistic: bool) -> int:
         vendor = self._dialect.vendor

@@ -1,0 +1,191 @@
+"""Cancelling a job or a flow, and enqueueing its id again."""
+
+import importlib
+import sys
+import time
+from contextlib import nullcontext
+
+import pytest
+
+from postroom import BatchWorker, assign_queue, cancel_event, event_status, queue_json_publish
+from postroom.core.runtime.runtime import override
+from testbed.waiting import TIMEOUT
+
+APP = "tests.apps.trials"
+KINDS = ["plain", "kept", "once", "once_kept", "unique", "steps"]
+WAYS = ["no transaction", "session", "connection"]
+HOUR = 3600
+BLOCKED = "cancel() has blocked its id for 7 days"
+
+
+def load(monkeypatch, folder, database=None):
+    monkeypatch.setenv("STAGE_FOLDER", str(folder))
+    monkeypatch.setenv("TRIALS_DATABASE", database or f"sqlite:///{folder}/shop.db?timeout=60")
+    sys.modules.pop(APP, None)
+    module = importlib.import_module(APP)
+    yield module
+    module.Session.kw["bind"].dispose()
+
+
+@pytest.fixture
+def trials(postroom, monkeypatch, tmp_path):
+    """The application under the plugin."""
+    yield from load(monkeypatch, tmp_path)
+
+
+@pytest.fixture
+def deployed(anywhere, monkeypatch, own_registry):
+    """The application on each broker. A PostgreSQL broker is also its database."""
+    monkeypatch.setenv("POSTROOM_BROKER", anywhere.url)
+    override(broker=anywhere.url, publish_timeout=TIMEOUT)
+    database = None
+    if anywhere.url.startswith("postgres"):
+        database = "postgresql+psycopg://" + anywhere.url.partition("://")[2]
+    yield from load(monkeypatch, anywhere.folder, database)
+
+
+def reschedule(app, kind, way, job_id, call, delay):
+    job = getattr(app, kind)
+    with nullcontext() if way == "no transaction" else app.Session.begin() as session:
+        connection = session if way == "connection" else None
+        job.cancel(job_id, running=kind.startswith("once") and connection is None, connection=connection)
+        job.with_options(job_id=job_id, delay=delay, connection=connection).enqueue(call)
+
+
+def names(app):
+    return sorted(call for call, _ in app.calls())
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_only_the_last_call_runs_and_at_its_own_time(trials, postroom, caplog, kind, way):
+    job = getattr(trials, kind)
+    for call, hours in [("first", 1), ("second", 5), ("last", 3)]:
+        reschedule(trials, kind, way, "trial-7", call, hours * HOUR)
+        postroom.advance(1)
+        status = job.status("trial-7")
+        assert (status.phase, status.due) == ("scheduled", pytest.approx(hours * HOUR, abs=60))
+    postroom.advance(2 * HOUR)
+    assert (names(trials), job.status("trial-7").phase) == ([], "scheduled")
+    postroom.advance(4 * HOUR)
+    assert (names(trials), job.status("trial-7").phase) == (["last"], "succeeded")
+    assert [record.message for record in caplog.records if record.levelname == "WARNING"] == []
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_call_is_moved_to_now_after_time_has_passed(trials, postroom, kind, way):
+    reschedule(trials, kind, way, "trial-7", "first", 2 * HOUR)
+    postroom.advance(HOUR)
+    reschedule(trials, kind, way, "trial-7", "last", 0)
+    postroom.advance(2 * HOUR)
+    assert (names(trials), getattr(trials, kind).status("trial-7").phase) == (["last"], "succeeded")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
+def test_calls_are_rescheduled_on_each_broker(anywhere, deployed, way):
+    """The first cancellation finds no job, the second a ready one, and the third a delayed one."""
+    delay = 3
+    enqueued = {}
+    if way == "connection":  # This process does not relay what it has committed that way.
+        anywhere.fork("-m", "postroom", "relay", "--app", APP)
+    for kind in KINDS:
+        reschedule(deployed, kind, way, "trial-7", "ready", 0)
+        reschedule(deployed, kind, way, "trial-7", "delayed", HOUR)
+        job = getattr(deployed, kind)
+        anywhere.until(lambda job=job: job.status("trial-7").phase == "scheduled")
+    worker = anywhere.consumer("--all", app=APP)
+    for kind in KINDS:
+        enqueued[kind] = time.time()
+        reschedule(deployed, kind, way, "trial-7", kind, delay)
+    for kind in KINDS:
+        job = getattr(deployed, kind)
+        anywhere.until(lambda job=job: job.status("trial-7").phase == "succeeded")
+        assert kind in names(deployed)
+    for kind in KINDS:  # Now the worker learns of a cancellation while it runs.
+        reschedule(deployed, kind, way, "trial-8", f"{kind}-now", 0)
+        job = getattr(deployed, kind)
+        anywhere.until(lambda job=job: job.status("trial-8").phase == "succeeded")
+    anywhere.stop(worker)
+    assert names(deployed) == sorted([*KINDS, *(f"{kind}-now" for kind in KINDS)])
+    started = dict(deployed.calls())
+    assert all(started[kind] >= enqueued[kind] + delay - 0.1 for kind in KINDS)
+    assert all(anywhere.broker.peek_delayed(kind, 9) == [] for kind in KINDS)
+
+
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize(("kind", "phase"), [("once", "dropped"), ("once_kept", "cancelled")])
+def test_an_id_that_once_has_blocked_is_reported_and_has_not_succeeded(
+    trials, postroom, caplog, kind, phase, in_session
+):
+    job = getattr(trials, kind)
+    job.with_options(job_id="trial-7", delay=HOUR).enqueue("first")
+    with trials.Session.begin() if in_session else nullcontext():
+        job.cancel("trial-7")
+        job.with_options(job_id="trial-7", delay=HOUR).enqueue("second")
+    postroom.advance(2 * HOUR)
+    assert (names(trials), job.status("trial-7").phase) == ([], phase)
+    assert caplog.text.count(BLOCKED) == 1
+
+
+def test_a_blocked_id_is_dropped_from_its_batch_alone(trials, postroom, caplog):
+    @assign_queue("batched", once=True)
+    class Batched(BatchWorker[str]):
+        def consume_batch(self, events):
+            for call in events:
+                trials.note(call)
+
+    assert cancel_event("batched", "b") is True
+    for call in "abcd":
+        queue_json_publish("batched", call, event_id=call)
+    postroom.drain()
+    assert names(trials) == ["a", "c", "d"]
+    assert [event_status("batched", call).phase for call in "ab"] == ["succeeded", "dropped"]
+    assert caplog.text.count(BLOCKED) == 1
+
+
+@pytest.mark.parametrize(("way", "delay"), [("no transaction", 0), *((way, 60) for way in WAYS)])
+def test_a_flow_that_has_begun_keeps_its_id_and_says_so(trials, postroom, caplog, way, delay):
+    trials.sleeper.with_options(job_id="trial-7").enqueue("first")
+    postroom.advance(1)
+    reschedule(trials, "sleeper", way, "trial-7", "second", delay)
+    postroom.advance(1)
+    assert trials.sleeper.status("trial-7").phase == "cancelled"
+    postroom.advance(2 * HOUR)
+    assert (names(trials), trials.sleeper.status("trial-7").phase) == (["first"], "cancelled")
+    assert "sleeper trial-7 does not start" in caplog.text
+
+
+def test_the_id_of_a_flow_that_has_ended_as_cancelled_is_not_shown_as_scheduled(trials, postroom, caplog):
+    trials.sleeper.with_options(job_id="trial-7").enqueue("first")
+    postroom.advance(1)
+    trials.sleeper.cancel("trial-7")
+    postroom.advance(1)
+    assert "does not start" not in caplog.text
+    trials.sleeper.with_options(job_id="trial-7", delay=HOUR).enqueue("second")
+    assert trials.sleeper.status("trial-7").phase == "cancelled"
+    postroom.advance(2 * HOUR)
+    assert caplog.text.count("sleeper trial-7 does not start") == 1
+
+
+@pytest.mark.slow
+def test_each_broker_reports_the_ids_that_cannot_be_used_again(anywhere, deployed):
+    anywhere.consumer("--all", app=APP)
+    deployed.sleeper.with_options(job_id="trial-7").enqueue("flow")
+    anywhere.until(lambda: deployed.sleeper.status("trial-7").phase == "sleeping")
+    deployed.once.with_options(job_id="trial-7", delay=HOUR).enqueue("first")
+    for job in (deployed.sleeper, deployed.once):
+        assert job.cancel("trial-7") is True
+        job.with_options(job_id="trial-7", delay=1).enqueue("second")
+    anywhere.until(lambda: "sleeper trial-7 does not start" in anywhere.log())
+    anywhere.until(lambda: deployed.once.status("trial-7").phase == "dropped")
+    anywhere.until(lambda: BLOCKED in anywhere.log())
+    assert names(deployed) == ["flow"]
+
+
+def test_unique_by_does_not_merge_jobs_that_are_due_at_different_times(trials, postroom):
+    trials.unique.with_options(delay=HOUR).enqueue("first")
+    trials.unique.with_options(delay=2 * HOUR).enqueue("second")
+    postroom.advance(3 * HOUR)
+    assert names(trials) == ["first", "second"]
