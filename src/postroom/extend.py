@@ -7,6 +7,7 @@ To attach to the core
     Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
     ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` with its ``PoolRequest``, or a
     ``PlannedSchedule``. A ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired.
+    An erasure has a ``Stage``, and names its jobs by ``job_key``, whose queue may be ``DJANGO_TASKS``.
     A ``Finding`` is a line of ``postroom doctor``.
     ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
 To reach the process's state
@@ -66,6 +67,7 @@ from postroom.base.system.lazy import lazy_names
 
 __all__ = [
     "DEFINITION",
+    "DJANGO_TASKS",
     "OPTIONS",
     "USE_A_GROUP",
     "Api",
@@ -113,6 +115,7 @@ __all__ = [
     "Scope",
     "ServiceThread",
     "Specification",
+    "Stage",
     "StatementScope",
     "StatementWatch",
     "SweepAction",
@@ -153,6 +156,7 @@ __all__ = [
     "in_callers_transaction",
     "inherit_options",
     "is_own_package",
+    "job_key",
     "job_modules",
     "join_transaction",
     "joins_at_call",
@@ -270,7 +274,7 @@ if TYPE_CHECKING:
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
     from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
     from postroom.core.runtime.ending import Cause, Ending, Interest
-    from postroom.core.runtime.erasure import Erasure
+    from postroom.core.runtime.erasure import Erasure, Stage
     from postroom.core.runtime.extension import (
         CancelRequest,
         Chore,
@@ -281,6 +285,7 @@ if TYPE_CHECKING:
         QueuePolicy,
     )
     from postroom.core.runtime.extensions import Builtin
+    from postroom.core.runtime.found_jobs import DJANGO_TASKS, job_key
     from postroom.core.runtime.handler_loop import await_on_loop
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings, settings_without_broker
     from postroom.core.runtime.statements import StatementScope, StatementWatch
@@ -374,7 +379,8 @@ else:
             ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "AsyncBridge", "InboxStore", "UncommittedPublish"),
-            ".core.runtime.erasure": ("Erasure",),
+            ".core.runtime.erasure": ("Erasure", "Stage"),
+            ".core.runtime.found_jobs": ("DJANGO_TASKS", "job_key"),
             ".core.runtime.extension": (
                 "CancelRequest",
                 "Chore",

@@ -13,11 +13,14 @@ from postroom.extend import Attempt, Broker, Extension, Handler, current
 from postroom.extensions.results.results import find_results, results
 
 from .chords import is_duplicate
+from .erasing import ErasedTasks
 
 
 def install(app: Celery) -> None:
-    """Installs ``BackendExtension`` if the application's result backend is Postroom's."""
-    if "postroom" in str(app.backend_cls or app.conf.result_backend).partition("://")[0]:
+    """Installs ``ErasedTasks``, and ``BackendExtension`` if the application's result backend is Postroom's."""
+    has_own_backend = "postroom" in str(app.backend_cls or app.conf.result_backend).partition("://")[0]
+    current().extensions.install(ErasedTasks(app, has_own_backend=has_own_backend))
+    if has_own_backend:
         current().extensions.install(BackendExtension(), outermost=True)
 
 

@@ -1,5 +1,6 @@
 """Tests erasing a person's data."""
 
+import itertools
 import json
 import signal
 import sqlite3
@@ -207,8 +208,10 @@ def test_an_event_whose_attempt_fails_during_the_search_is_erased(
         def with_consumer(queues):
             return {name: structs.replace(each, consumers=1, in_hand=1) for name, each in all_figures(queues).items()}
 
+        scans = itertools.count(1)
+
         def after_a_failure(queue, state, visit):
-            if queue == "mails" and state is EventState.READY:
+            if queue == "mails" and state is EventState.READY and next(scans) == 2:  # The first scan deletes nothing.
                 its.publish("mails", events(), 3600, TIMEOUT)
             browse(queue, state, visit)
 
@@ -242,7 +245,11 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
     hits = search_events(broker(), SearchQuery(PEOPLE[0]), 9, TIMEOUT).hits
     assert [(hit.id, hit_phase(hit)) for hit in hits] == [("order-0-1", "dead"), ("order-0-0", "waiting")]
     report = erase_value(broker(), Value(PEOPLE[0]), delete=True)
-    assert report.counts == {"results and checkpoints of lookups": 1, "unfinished flows of shop": 2}
+    assert report.counts == {
+        "results and checkpoints of lookups": 1,
+        "dead letters of shop": 1,
+        "unfinished flows of shop": 1,
+    }
     assert any("1 flow of shop must end first" in each for each in report.left)
     postroom.drain(raises=False)
     assert not any("flow" in each for each in erase_value(broker(), Value(PEOPLE[0]), delete=True).left)

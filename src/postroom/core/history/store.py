@@ -44,6 +44,7 @@ MAX_CLOCK_SKEW: Final = 300.0  # seconds by which a consumer's clock may be behi
 MAX_DECIDING: Final = 10  # attempts that are read to learn how an event has ended
 SEGMENTS_AT_ONCE: Final = 20
 _SEGMENTS_PER_READ: Final = 25
+_MAX_SCAN_KEYS: Final = 200  # Each lookup reads an index entry of every segment, so more keys read the segments.
 _CURSOR_TOLERANCE: Final = 1e-6  # seconds, because the time in a cursor is rounded
 _UNRECORDED_CACHE_SECONDS: Final = 2.0
 
@@ -175,6 +176,39 @@ class HistoryStore:
         )
         return sorted((gap for gap in relevant_gaps if gap.until >= since), key=attrgetter("since"))
 
+    def scan_details(self, value: str) -> Iterator[RecordedAttempt]:
+        """Yields the attempts that may contain a value or have it as their id, and some others. Those from a stream
+        get the value in the place of its digest."""
+        if self.keeps_details:
+            yield from self._scan([packing.DETAILS, value])
+            return
+        digest = _digest(value)
+        for attempt in self._scan([packing.value_key(digest), value]):
+            for texts in attempt.fields.values():
+                texts[:] = [value if text == digest else text for text in texts]
+            yield attempt
+
+    def scan_families(self, ids: Collection[str]) -> Iterator[RecordedAttempt]:
+        """Yields the attempts of the events with these ids, and of those that they have published."""
+        for attempt in self._scan([*ids, *map(packing.parent_key, ids)]):
+            if attempt.id in ids or attempt.parent_id in ids:
+                yield attempt
+
+    def _scan(self, keys: Sequence[str]) -> Iterator[RecordedAttempt]:
+        """Yields all attempts of the segments that may have one of the keys. One that is merged meanwhile may come
+        twice."""
+        hashes = [None] if len(keys) > _MAX_SCAN_KEYS else [packing.hashed(key) for key in keys]
+        seen_ids: set[int] = set()
+        for _ in range(MAX_RESTARTS):
+            ids = {id for key in hashes for id, _, _ in self._tables.candidates(key, 0.0, math.inf)}
+            for id, attempts in self._unpack_segments(sorted(ids - seen_ids)):
+                if attempts is not None:
+                    seen_ids.add(id)
+                    yield from attempts
+            if ids <= seen_ids:
+                return
+        raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
+
     def erase(self, matches: Callable[[RecordedAttempt], bool], dry_run: bool = False) -> list[RecordedAttempt]:
         """Removes the fields, payload, log, error, traceback and steps of the attempts that have any and that
         ``matches`` selects. Returns these attempts as they were, and with ``dry_run`` changes nothing. That they have
@@ -187,7 +221,9 @@ class HistoryStore:
             candidates = self._tables.candidates(packing.hashed(packing.DETAILS), 0.0, math.inf)
             is_complete = True
             for id, attempts in self._unpack_segments([id for id, _, _ in candidates if id not in seen_ids]):
-                chosen = [attempt.has_details and matches(attempt) for attempt in attempts or ()]
+                chosen = [
+                    attempt.has_details and matches(attempt) and not _is_erased(attempt) for attempt in attempts or ()
+                ]
                 if attempts is None or (any(chosen) and not dry_run and not self._erase(id, attempts, chosen)):
                     is_complete = False
                     continue
@@ -336,6 +372,10 @@ def _has_value(attempt: RecordedAttempt, field: str | None, value: str) -> bool:
     suffix = "" if field is None else f".{field.casefold()}"
     lists = [values for path, values in attempt.fields.items() if f".{path.casefold()}".endswith(suffix)]
     return any(value.casefold() in map(str.casefold, values) for values in lists)
+
+
+def _is_erased(attempt: RecordedAttempt) -> bool:
+    return attempt == _without_details(attempt, ERASED)
 
 
 def _without_details(attempt: RecordedAttempt, error: str) -> RecordedAttempt:

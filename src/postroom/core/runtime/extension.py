@@ -279,7 +279,12 @@ class Extension:
         return ()
 
     def erase(self, erasure: "Erasure") -> None:
-        """Counts or erases what this extension has stored with the value. Called after the queues were searched."""
+        """Counts or erases what this extension has stored with the value, or for a job that was found. Called for
+        each ``Stage``, and for the last one after the queues were searched."""
+
+    def task_function(self, queue: str, task: str) -> Callable[..., Any] | None:
+        """Returns the function that gets the arguments of a task in this queue, if this extension knows it."""
+        return None
 
     def schedules(self) -> Sequence[PlannedSchedule]:
         """Returns the schedules that this extension stores. Raises PostroomError."""

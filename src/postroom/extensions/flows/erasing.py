@@ -11,7 +11,7 @@ from postroom.extensions.results.searched_rows import SearchedRow
 from postroom.extensions.results.states import FlowState
 
 from .cancelling import cancel
-from .searching import in_kept
+from .searching import in_kept, starting_event
 
 
 def erase_event(erasure: Erasure, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
@@ -30,11 +30,14 @@ class ErasedFlows:
     """Implements ``results.erasing.UnfinishedFlows``."""
 
     def __init__(self, erasure: Erasure) -> None:
+        self._erasure = erasure
         self._broker = erasure.broker
-        self._value = erasure.value
 
     def has_value(self, flow: SearchedRow) -> bool:
-        return in_kept(self._value, flow)
+        event = starting_event(flow)
+        if event is not None and self._erasure.in_event(flow.queue, event):
+            return True
+        return in_kept(self._erasure.value, flow)
 
     def release(self, flow: SearchedRow) -> bool:
         """Drops the letter of a dead flow. Any other is only cancelled, because without its checkpoints its finished

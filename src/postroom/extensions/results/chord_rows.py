@@ -94,6 +94,13 @@ class _RowCounts(Struct, frozen=True):
     is_body_published: bool
 
 
+def task_of_part(step: str) -> str:
+    """Returns the id of the task whose result a row with this ``step`` has, or an empty string if it is no part."""
+    if not step.startswith(_PART):
+        return ""
+    return step.removeprefix(_PART)
+
+
 def start_body(claim_id: str, task_id: str, token: str) -> bool:
     """Records that the copy of a chord's body with this token starts. Returns False if another copy has started."""
     event = celery_rows.shorten_key(f"chord-body-{claim_id}-{task_id}")

@@ -1,15 +1,27 @@
-"""Erases a value from the table ``results``. All rows of an event go together, whatever their kinds."""
+"""Erases the jobs that were found from the table ``results``. All rows of an event go together, whatever their kinds.
+
+A job or a flow that must end first may lose the value as it ends. So it gets a *mark*, a row with a hash by which the
+next erasure of the same value finds it. The mark looks like an empty part of the output, which every release ignores.
+"""
 
 from collections import defaultdict
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Iterator, Mapping
+from hashlib import blake2b
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import Final, Protocol
 
 from postroom.base.formatting import pluralize
 from postroom.base.wire.reserved_names import CELERY_RESULTS
-from postroom.extend import Erasure, ResultsTable, current
+from postroom.extend import Erasure, ResultsTable, Stage, current, job_key
 
-from .results import Results, find_results
+from .chord_rows import task_of_part
+from .output_rows import OutputRows
+from .results import DEFAULT_RETENTION, OUTPUT, Results, find_results
 from .searched_rows import SearchedRow, scan_rows
+
+_MARK: Final = OUTPUT + "erased "
+_CELERY_TASK_KEY: Final = "celery-task-meta-"
 
 
 class UnfinishedFlows(Protocol):
@@ -23,9 +35,12 @@ class UnfinishedFlows(Protocol):
 
 
 def erase(erasure: Erasure, flows: UnfinishedFlows) -> None:
-    """Counts the events whose rows contain the value, in the broker and in the application's database. With
-    ``erasure.delete`` it deletes their rows, unless a flow still needs them."""
+    """Counts the selected events that have rows, in the broker and in the application's database. With
+    ``erasure.delete`` it deletes their rows, unless they have not ended."""
     counted_events: set[tuple[str, str]] = set()  # An event can have rows in both tables.
+    with erasure.place("The results"):
+        for queue, event in erasure.started:
+            _mark(erasure, queue, event)
     if erasure.broker.results is not None:
         with erasure.place("The results in the broker"):
             _erase_from_table(erasure.broker.results, erasure, flows, counted_events)
@@ -46,6 +61,18 @@ def find_own_row(erasure: Erasure, queue: str, event_id: str) -> SearchedRow | N
     return SearchedRow(queue, event_id, row)
 
 
+def _mark(erasure: Erasure, queue: str, event_id: str) -> None:
+    results = find_results(erasure.broker, queue)
+    if results is not None and not erasure.value.in_text(event_id):
+        step = _name_mark(erasure, event_id)
+        results.add(event_id, step, item=0, state=0, source="", body=b"null", retention=DEFAULT_RETENTION)
+
+
+def _name_mark(erasure: Erasure, event_id: str) -> str:
+    text = ascii((event_id, erasure.value.text.casefold()))
+    return _MARK + blake2b(text.encode(), digest_size=8).hexdigest()
+
+
 def _find_unfinished_flow(erasure: Erasure, queue: str, event_id: str) -> SearchedRow | None:
     row = find_own_row(erasure, queue, event_id)
     if row is not None and row.is_unfinished_flow:
@@ -60,13 +87,17 @@ def _erase_from_table(
         unfinished_count = 0
         for event in events:
             flow = _find_unfinished_flow(erasure, queue, event)
-            if flow is not None and (queue, event) in erasure.callers:
+            if flow is not None and ((queue, event) in erasure.callers or erasure.stage is Stage.RELATED):
+                continue
+            if flow is None and (queue, event) in erasure.started:
                 continue
             if (queue, event) not in counted_events:
                 counted_events.add((queue, event))
                 erasure.counts[_describe_place(queue, flow)] += 1
             if not erasure.delete:
                 continue
+            if flow is not None:
+                _mark(erasure, queue, event)
             if flow is None or flows.release(flow):
                 Results(table, queue).forget(event)
             else:
@@ -87,15 +118,72 @@ def _describe_place(queue: str, unfinished_flow: SearchedRow | None) -> str:
 
 
 def _find_matching_events(table: ResultsTable, erasure: Erasure, flows: UnfinishedFlows) -> Mapping[str, set[str]]:
-    """Returns the ids of the events with the value in this table, by queue. The result includes the ids in
+    """Returns the ids of the events in this table that the stage selects, by queue. That includes the ids in
     ``erasure.kept``, which is emptied."""
     ids_by_queue = erasure.kept
     erasure.kept = defaultdict(set)
-    for row in scan_rows(table):
-        if row.is_unfinished_flow:
-            has_value = flows.has_value(row)
-        else:
-            has_value = row.contains(erasure.value)
-        if has_value:
-            ids_by_queue[row.queue].add(row.event)
+    for (queue, event), rows in groupby(scan_rows(table), attrgetter("queue", "event")):
+        if _EventRows(erasure, flows, rows).select(table):
+            ids_by_queue[queue].add(event)
     return ids_by_queue
+
+
+class _EventRows:
+    """Searches the rows with one queue and id. Their output may include that of earlier jobs with this id."""
+
+    def __init__(self, erasure: Erasure, flows: UnfinishedFlows, rows: Iterator[SearchedRow]) -> None:
+        self._erasure = erasure
+        self._first = next(rows)  # This is the event's own row, if it has one.
+        self._job_id = self._first.event
+        if self._first.queue == CELERY_RESULTS:
+            self._job_id = self._first.event.split(_CELERY_TASK_KEY, 1)[-1]
+        self._key = job_key(self._first.queue, self._job_id)
+        self._count = 0
+        self._has_value = False
+        self._has_value_in_output = False
+        self._batches: list[tuple[int, float]] = []
+        for row in chain([self._first], rows):
+            self._search(row, has_value=_has_value(erasure, flows, row))
+
+    def _search(self, searched: SearchedRow, *, has_value: bool) -> None:
+        erasure = self._erasure
+        row = searched.row
+        self._count += 1
+        if has_value:
+            erasure.selects(searched.queue, self._job_id, row.at, has_value=True)
+        if row.step == OUTPUT:
+            self._batches.append((row.item, row.at))
+            self._has_value_in_output |= has_value
+        else:
+            self._has_value |= has_value
+        is_chord_part = searched.queue == CELERY_RESULTS and bool(task_of_part(row.step))
+        if is_chord_part and not has_value and erasure.jobs.has((CELERY_RESULTS, task_of_part(row.step)), row.at):
+            erasure.left.append("A chord keeps the result of a task that was found, until it ends or expires.")
+
+    def select(self, table: ResultsTable) -> bool:
+        """Returns whether the stage erases all rows. If they belong to a later job than the one that was found, it
+        empties only the earlier job's output."""
+        erasure = self._erasure
+        first = self._first
+        if self._has_value or self._has_value_in_output:
+            if erasure.stage is Stage.RELATED:
+                return False
+            if self._has_value or (first.queue, first.event) in erasure.callers:
+                return True
+        elif self._count == 1 and first.row.at >= erasure.began and self._key in erasure.cancelled:
+            return False  # This row tells those who wait for the job that it will not run.
+        if erasure.jobs.has(self._key, first.row.at):
+            return True
+        if erasure.delete:
+            for item, written_at in self._batches:
+                if erasure.jobs.has(self._key, written_at):
+                    OutputRows(table, first.queue, first.event).empty(item)
+        return False
+
+
+def _has_value(erasure: Erasure, flows: UnfinishedFlows, row: SearchedRow) -> bool:
+    if row.is_unfinished_flow:
+        return flows.has_value(row)
+    if row.row.step.startswith(_MARK):
+        return row.row.step == _name_mark(erasure, row.event)
+    return row.contains(erasure.value)

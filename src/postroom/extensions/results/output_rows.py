@@ -43,6 +43,9 @@ UPDATE results SET body = %s
 WHERE queue = %s AND event = %s AND step = '{OUTPUT}' AND substr(source, 1, {_KEY_LENGTH}) = %s
 AND item <= %s AND body <> %s
 """  # noqa: S608
+_EMPTY_BATCH: Final = f"""
+UPDATE results SET body = %s WHERE queue = %s AND event = %s AND step = '{OUTPUT}' AND item = %s
+"""  # noqa: S608
 _PARTS: Final = f"""
 SELECT body FROM results WHERE queue = %s AND event = %s AND item = 0 AND substr(step, 1, {len(OUTPUT)}) = '{OUTPUT}'
 """  # noqa: S608
@@ -205,6 +208,10 @@ class OutputRows:
     def forget_others(self, part: OutputPart, token: str) -> None:
         """Deletes the part's batches that have another token."""
         self._delete_batches(part, "source <> %s", f"{part.key} {token}")
+
+    def empty(self, item: int) -> None:
+        """Deletes the chunks of a batch. The entry stays, so that the log has no gap."""
+        self._table(_EMPTY_BATCH, (b"[]", *self._key, item), WRITE)
 
     def rewind(self, turn: int, steps: Sequence[str]) -> None:
         """Voids the output of these steps, and what the flow's function has written after any of them."""

@@ -1,4 +1,4 @@
-"""Erases everything that contains a value, such as a person's email address, wherever Postroom stores it.
+"""Erases the jobs that have a value, such as a person's email address, wherever Postroom stores their data.
 
 It cannot reach disk space that the database has not reused yet, live events, the hashes in RabbitMQ's history stream,
 or an unquoted word of an error in a consumer's memory or in ``alerts.stream``. On RabbitMQ, the ready event of a flow
@@ -6,10 +6,11 @@ is only marked as cancelled.
 """
 
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
+from inspect import Parameter
 from typing import Final
 
 from msgspec import Struct
@@ -17,10 +18,10 @@ from msgspec import Struct
 from postroom.base.databases.tables import MissingTables
 from postroom.base.formatting import format_count, pluralize
 from postroom.base.policy.report import have_all_answered
+from postroom.base.system.annotations import signature
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
-from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
@@ -34,15 +35,16 @@ from postroom.core.queues.deleted_events import DeletedEvents
 from postroom.core.relay.sources import OutboxSource, publish_unrelayed, relayed_sources
 from postroom.core.runtime import runtime
 from postroom.core.runtime.attempt import running
-from postroom.core.runtime.erasure import Erasure
+from postroom.core.runtime.erasure import Erasure, Stage
 from postroom.core.runtime.extension import CancelRequest, Extension
+from postroom.core.runtime.found_jobs import has_tasks, job_key
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
 from postroom.operate.queue_names import known_queues
 
 from . import audit, dead
-from .contents import in_attempt
 from .erase_callers import describe_later_records, find_callers, parent_flow
+from .erase_history import HistorySearch
 
 MIN_LENGTH: Final = 3
 """A shorter value needs the name of its field, because it would match the events of many people."""
@@ -52,8 +54,9 @@ NEVER_ERASED: Final = (
     "binary or encoded payloads, from live events and the ids of finished jobs before they expire, from attempts "
     "that a worker could not write to the history yet, or from jobs that are enqueued meanwhile. If an error "
     "message has the value as an ordinary word, it may stay in the list of problems, and in the record of alerts "
-    "for at least 7 days after the problem is resolved. Positional arguments of Celery's and Django's tasks have no "
-    "names, so user_id=7 misses task.delay(7); args=7 matches that value in any position of any task."
+    "for at least 7 days after the problem is resolved. A finished job is found only by what is kept of it, and "
+    "another result backend of Celery is not searched. Positional arguments have names only in Celery's and Django's "
+    "tasks, so user_id=7 misses them elsewhere; args=7 matches that value in any position."
 )
 AGAIN: Final = "erase again"
 PAGE_SIZE: Final = 500
@@ -129,14 +132,24 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
     if len(value.text) < MIN_LENGTH:
         raise PostroomError(f"{value.text!r} would match too much: name its field, as in customer_id=7")
     callers = find_callers(broker)
-    erasure = Erasure(broker, value, delete, callers=frozenset((queue, message.id) for queue, message in callers))
+    caller_ids = frozenset((queue, message.id) for queue, message in callers)
+    erasure = Erasure(broker, value, delete, caller_ids, cache(_parameters_of))
     erasure.left += describe_later_records(callers, value)
     if not callers:
         publish_unrelayed()
     has_workers = not current().workers.release_held()
     queues = known_queues(broker)
-    eraser = _CoreEraser(erasure)
-    if settings().app is None and not is_in_application:
+    all_figures = broker.all_figures(queues)
+    consumers = {queue: figures.consumers for queue, figures in all_figures.items() if isinstance(figures, Figures)}
+    knows_application = settings().app is not None or is_in_application
+    eraser = _CoreEraser(erasure, consumers if has_workers else None)
+    eraser.find_jobs(queues)
+    if delete and erasure.jobs.all_keys():
+        erasure.stage = Stage.RELATED
+        eraser.erase_from_history()
+        eraser.erase_from_extensions()
+    erasure.stage = Stage.ALL
+    if not knows_application:
         erasure.left.append(
             "The application's database and, on RabbitMQ, its queues are not known: name it with --app MODULE."
         )
@@ -144,39 +157,82 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
     for source in relayed_sources():
         with erasure.place(f"The outbox in {source.name}"):
             eraser.erase_from_outbox(source)
-    any_delayed = broker.delayed() > 0
-    consumers = {}
-    all_figures = broker.all_figures(queues)
-    for queue, figures in all_figures.items():
-        if isinstance(figures, Figures):
-            consumers[queue] = figures.consumers
-            if broker.counts_exactly and not (figures.ready or figures.in_hand or figures.delayed or figures.dead):
-                continue
-            with erasure.place(f"The queue {queue}"):
-                eraser.erase_from_queue(
-                    queue, figures, any_delayed=any_delayed, has_flows=roles.has_flows(queue, all_figures)
-                )
-        elif not isinstance(figures, MissingQueue):
-            erasure.left.append(f"The queue {queue} could not be searched: {figures}")
-    extensions = current().extensions
-    for extension in extensions.select(Extension.erase, extensions.stateful):
-        extension.erase(erasure)
-    with erasure.place("The history"):
-        eraser.erase_from_history(consumers if has_workers else None)
+    eraser.erase_from_queues(queues)
+    eraser.find_latest_jobs()
+    eraser.erase_from_extensions()
+    if delete and erasure.has_failed:
+        erasure.left.append(f"The history keeps the value, because it leads to what was not reached: {AGAIN}.")
+    else:
+        eraser.erase_from_history(keeps_links=delete and not knows_application)
+    eraser.report_missed_parts()
     with erasure.place("The audit log"):
         eraser.erase_from_audit_log()
     erasure.counts = +erasure.counts  # This removes the counts that are zero.
+    erasure.left = list(dict.fromkeys(erasure.left))  # A place may have failed in several stages.
     return erasure
 
 
-class _CoreEraser:
-    """Erases a value from the stores that belong to no extension. In a dry run, each method only counts."""
+def _parameters_of(queue: str, task: str) -> Sequence[str]:
+    """Returns the names of a task's positional arguments, or of the only argument of a job or a flow."""
+    kinds = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
+    for extension in current().extensions.select(Extension.task_function):
+        function = extension.task_function(queue, task)
+        if function is not None:
+            return [name for name, parameter in signature(function).parameters.items() if parameter.kind in kinds]
+    assignment = current().registry.assignments.get(queue)
+    if assignment is not None and assignment.calls is not None and len(assignment.calls.parameters) == 1:
+        return [assignment.calls.parameters[0].name]
+    return ()
 
-    def __init__(self, erasure: Erasure) -> None:
+
+class _CoreEraser:
+    """Erases a value from the stores that belong to no extension. In a dry run, each method only counts.
+
+    ``consumers`` maps each queue to its number of consumers, without those that are stopping. It is None if there is
+    none to wait for."""
+
+    def __init__(self, erasure: Erasure, consumers: Mapping[str, int] | None) -> None:
         self._erasure = erasure
         self._broker = erasure.broker
         self._value = erasure.value
-        self._delete = erasure.delete
+        self._consumers = consumers
+        self._history = HistorySearch(erasure)
+        self._searched_jobs = erasure.jobs.all_keys()
+
+    @property
+    def _delete(self) -> bool:
+        return self._erasure.delete
+
+    def find_jobs(self, queues: list[str]) -> None:
+        """Carries out ``Stage.FIND``. What its dry run counts and misses is discarded, because the last stage meets
+        that again."""
+        erasure = self._erasure
+        saved = erasure.delete, erasure.left
+        erasure.stage = Stage.FIND
+        erasure.delete = False
+        erasure.left = []
+        self.erase_from_queues(queues)
+        self.erase_from_extensions()
+        erasure.delete, erasure.left = saved
+        erasure.counts.clear()
+        erasure.has_failed = False
+        with erasure.place("The history"):
+            if self._delete or not erasure.jobs.all_keys():
+                self._await_buffered_attempts()
+            self._history.find_jobs()
+        self._searched_jobs = erasure.jobs.all_keys()
+
+    def find_latest_jobs(self) -> None:
+        """Searches the history again, if jobs may have ended or were found since the first stage."""
+        with self._erasure.place("The history"):
+            may_have_ended = self._delete and self._await_buffered_attempts()
+            if may_have_ended or self._erasure.jobs.all_keys() != self._searched_jobs:
+                self._history.find_jobs()
+
+    def erase_from_extensions(self) -> None:
+        extensions = current().extensions
+        for extension in extensions.select(Extension.erase, extensions.stateful):
+            extension.erase(self._erasure)
 
     def erase_from_outbox(self, source: OutboxSource) -> None:
         with closing(source.open()) as database:
@@ -186,7 +242,7 @@ class _CoreEraser:
                     cursor = rows[-1].number
                     # A cancellation stays, because its event would run without it.
                     row_numbers = [
-                        row.number for row in rows if not row.meta.cancel and in_message(self._value, row.message)
+                        row.number for row in rows if not row.meta.cancel and self._selects(row.queue, row.message)
                     ]
                     if self._delete:
                         database.delete(row_numbers)
@@ -194,7 +250,24 @@ class _CoreEraser:
             except MissingTables:
                 return
 
-    def erase_from_queue(self, queue: str, figures: Figures, *, any_delayed: bool, has_flows: bool) -> None:
+    def erase_from_queues(self, queues: list[str]) -> None:
+        broker = self._broker
+        any_delayed = broker.delayed() > 0
+        all_figures = broker.all_figures(queues)
+        for queue, figures in all_figures.items():
+            if isinstance(figures, Figures):
+                if broker.counts_exactly and not (
+                    figures.ready or figures.in_hand or figures.delayed or figures.dead
+                ):
+                    continue
+                with self._erasure.place(f"The queue {queue}"):
+                    has_flows = roles.has_flows(queue, all_figures)
+                    self._erase_from_queue(queue, figures, any_delayed=any_delayed, has_flows=has_flows)
+            elif not isinstance(figures, MissingQueue):
+                self._erasure.left.append(f"The queue {queue} could not be searched: {figures}")
+                self._erasure.has_failed = True
+
+    def _erase_from_queue(self, queue: str, figures: Figures, *, any_delayed: bool, has_flows: bool) -> None:
         states_by_id: dict[str, EventState] = {}
         read_counts: Counter[EventState] = Counter()
         delayed_ids: set[str] = set()
@@ -214,7 +287,7 @@ class _CoreEraser:
             self._broker.browse(queue, EventState.DELAYED, visit)
         if in_one_pass:
             deleted_ids = self._delete_waiting(queue, visit, delayed_ids)
-        else:
+        elif self._broker.shows_events or self._erasure.stage is Stage.ALL:  # RabbitMQ's must be read only once.
             self._broker.browse(queue, EventState.READY, visit)
         if figures.consumers and self._broker.delayed():  # an attempt may have failed between the two scans
             self._broker.browse(queue, EventState.DELAYED, visit)
@@ -225,11 +298,23 @@ class _CoreEraser:
             self._erase_dead_letters(queue)
 
     def _is_to_erase(self, queue: str, message: Message) -> bool:
-        """Returns whether an unfinished event has the value, and is neither a caller nor a step of one."""
+        """Returns whether an unfinished event is selected, and is neither a caller nor a step of one."""
         callers = self._erasure.callers
         if callers and ((queue, message.id) in callers or parent_flow(message) in callers):
             return False
-        return in_message(self._value, message)
+        return self._selects(queue, message)
+
+    def _selects(self, queue: str, message: Message) -> bool:
+        """Returns whether an event has the value, is a job that was found, or is a step of a dedicated one."""
+        jobs = self._erasure.jobs
+        key = job_key(queue, message.id)
+        parent = parent_flow(message)
+        if parent is not None and parent in jobs.dedicated and jobs.has(parent, message.published):
+            jobs.add(key, message.published)
+            jobs.dedicated.add(key)
+        has_value = self._erasure.in_event(queue, message)
+        jobs.note_publish(key, message.published)
+        return self._erasure.selects(queue, message.id, message.published, has_value=has_value)
 
     def _report_hidden_events(self, queue: str, figures: Figures, ready_read: int) -> None:
         unread_count = figures.ready - ready_read
@@ -252,6 +337,10 @@ class _CoreEraser:
             if outcome is CancelOutcome.CANCELLED:
                 label = "running" if state is EventState.IN_HAND else state
                 self._erasure.counts[f"{label} events of {queue}"] += 1
+            if outcome in (CancelOutcome.TOO_LATE, CancelOutcome.UNCONFIRMED):
+                self._erasure.started.add((queue, event_id))
+            else:
+                self._erasure.cancelled.add(job_key(queue, event_id))
         started_count = outcomes[CancelOutcome.TOO_LATE] + outcomes[CancelOutcome.UNCONFIRMED]
         if started_count:
             self._erasure.left.append(
@@ -265,11 +354,11 @@ class _CoreEraser:
             )
 
     def _erase_dead_letters(self, queue: str) -> None:
-        contains_value = partial(in_message, self._value)
+        is_selected = partial(self._selects, queue)
         if self._delete:
-            count = dead.drop_dead_letters(self._broker, [queue], contains_value)
+            count = dead.drop_dead_letters(self._broker, [queue], is_selected)
         else:
-            _, count = dead.pin_dead_letters(self._broker, [queue], contains_value, progress=lambda _: None)
+            _, count = dead.pin_dead_letters(self._broker, [queue], is_selected, progress=lambda _: None)
         self._erasure.counts[f"dead letters of {queue}"] += count
 
     def _delete_waiting(
@@ -299,32 +388,59 @@ class _CoreEraser:
             )
         return ids
 
-    def erase_from_history(self, consumers: Mapping[str, int] | None) -> None:
-        """Counts the recorded attempts that contain the value. When deleting, or if nothing has been found yet, it
-        first waits until the consumers have written their buffered attempts. It reports what cannot be erased.
-        ``consumers`` maps each queue to its number of consumers, without those that are stopping. It is None if
-        there is none to wait for."""
-        store = store_of(self._broker)
-        must_be_complete = self._delete or not self._erasure.counts.total()
-        if must_be_complete and consumers is not None and self._may_have_buffered_attempts(consumers):
-            self._await_recorders(consumers)
-        attempts = store.erase(partial(in_attempt, self._value), dry_run=not self._delete)
-        if self._value.path and attempts:
-            parents = {(attempt.queue, attempt.id) for attempt in attempts}
-            attempts += store.erase(partial(self._has_value_from_parent, parents), dry_run=not self._delete)
-        for attempt in attempts:
-            self._erasure.counts[f"attempts in the history of {attempt.queue}"] += 1
-        if not store.keeps_details and store.find(value=self._value.plain, limit=1):
-            self._erasure.left.append(f"The history in {store.where} keeps a hash of the value until it expires.")
-        if store.find(id=self._value.plain, limit=1):
-            self._erasure.left.append("The value is the id of a job, which the history keeps until it expires.")
+    def erase_from_history(self, *, keeps_links: bool = False) -> None:
+        """Erases the details of the selected attempts. ``keeps_links`` spares those of jobs whose results are in the
+        application's database, for an erasure that does not know it."""
 
-    def _has_value_from_parent(self, parents: set[tuple[str, str]], attempt: RecordedAttempt) -> bool:
-        """Returns whether one of ``parents`` has passed the value on without its field's name, as a flow does when it
-        calls a parallel step with positional arguments."""
-        if (attempt.parent_queue, attempt.parent_id) not in parents or in_attempt(self._value, attempt):
+        def is_to_erase(attempt: RecordedAttempt) -> bool:
+            if not self._history.selects(attempt):
+                return False
+            if keeps_links and (self._broker.results is None or has_tasks(attempt.queue)):
+                self._erasure.left.append(f"The history of {attempt.queue} keeps the value until then.")
+                return False
+            return True
+
+        with self._erasure.place("The history"):
+            for attempt in store_of(self._broker).erase(is_to_erase, dry_run=not self._delete):
+                self._erasure.counts[f"attempts in the history of {attempt.queue}"] += 1
+
+    def report_missed_parts(self) -> None:
+        """Reports what the history cannot forget, and the jobs and flows that may have data of the person."""
+        left = self._erasure.left
+        store = store_of(self._broker)
+        with self._erasure.place("The history"):
+            left += self._history.describe_missed_parts()
+            if not store.keeps_details and store.find(value=self._value.plain, limit=1):
+                left.append(f"The history in {store.where} keeps a hash of the value until it expires.")
+            if store.find(id=self._value.plain, limit=1):
+                left.append("The value is the id of a job, which the history keeps until it expires.")
+        left += self._describe_unnamed_arguments()
+
+    def _describe_unnamed_arguments(self) -> Iterator[str]:
+        found_keys = self._erasure.jobs.all_keys()
+        ids_by_task = defaultdict(list)
+        for key, task in self._erasure.unnamed.items():
+            if key not in found_keys:
+                _, task_id = key
+                ids_by_task[task].append(task_id)
+        plain = self._value.plain
+        for task, ids in ids_by_task.items():
+            yield (
+                f"{plain} is a positional argument of unknown name in {pluralize(len(ids), 'call')} of {task}, such "
+                f"as {ids[0]}. To erase every task with this argument, whatever it means, erase args={plain}."
+            )
+
+    def _await_buffered_attempts(self) -> bool:
+        """Waits until the consumers have written their buffered attempts, and returns whether they may have had some.
+        After a wait in vain, it does not wait again."""
+        consumers = self._consumers
+        if consumers is None or not self._may_have_buffered_attempts(consumers):
             return False
-        return in_attempt(Value(f"args={self._value.plain}"), attempt)
+        reported_count = len(self._erasure.left)
+        self._await_recorders(consumers)
+        if len(self._erasure.left) > reported_count:
+            self._consumers = None
+        return True
 
     def _may_have_buffered_attempts(self, consumers: Mapping[str, int]) -> bool:
         """Returns whether a consumer may have attempts to write, such as those that were just cancelled."""
