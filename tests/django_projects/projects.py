@@ -39,8 +39,9 @@ LEDGER = DjangoProject(ROOT / "tests/django/project", "conf.settings", "ledger",
 DASHBOARD = DjangoProject(ROOT / "tests/django/dashboard/project", "site_.settings", "checks")
 PROCESSORS = DjangoProject(ROOT / "tests/processors/project", "site_.settings", "checks")
 TASKS = DjangoProject(ROOT / "tests/processors/task_project", "shop.settings", "checks")
+APIS = DjangoProject(ROOT / "tests/django/api_project", "shop.settings", "checks")
 CHAT = DjangoProject(ROOT / "examples/chat", "chat.settings", "tests", files="test_*.py")
-PROJECTS = [GUESTS, LEDGER, DASHBOARD, PROCESSORS, TASKS, CHAT]
+PROJECTS = [GUESTS, LEDGER, DASHBOARD, PROCESSORS, TASKS, APIS, CHAT]
 
 
 class ChildDied(Exception):

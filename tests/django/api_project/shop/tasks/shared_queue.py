@@ -1,0 +1,35 @@
+import django
+
+from postroom import Retry
+from shop import work
+
+if django.VERSION < (6,):
+    from django_tasks import task
+else:
+    from django.tasks import task
+
+
+@task
+def change_plan(customer_id: int, plan: work.Plan = work.Plan.FREE, notify: bool = True) -> None:
+    work.change_plan(customer_id, plan, notify)
+
+
+@task
+def export(customer_id: int) -> str:
+    return work.export(customer_id)
+
+
+@task
+def charge(customer_id: int, note: str) -> None:
+    work.charge(customer_id, note)
+
+
+@task
+def refund(customer_id: int) -> None:
+    work.refund(customer_id)
+
+
+@task
+def confirm(customer_id: int) -> None:
+    if not work.is_confirmed(customer_id):
+        raise Retry("not confirmed", after=3600)
