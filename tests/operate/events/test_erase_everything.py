@@ -243,3 +243,15 @@ def test_the_history_keeps_its_link_while_a_store_cannot_be_reached(local: Proje
         "rows of postroom.processors.tasks": 1,
         "attempts in the history of tasks.default": 1,
     }
+
+
+def test_the_history_keeps_its_link_to_a_task_while_the_application_is_not_named(local: Project) -> None:
+    shop = Shop(local, "ids")
+    shop.run("django_task.enqueue(2, customer_id=4711)")
+    shop.work()
+    environment = local.environment
+    local.environment = {name: value for name, value in environment.items() if not name.endswith(("_APP", "_MODULE"))}
+    assert "The history of tasks.default keeps the value until then." in shop.erase("customer_id=4711")
+    local.environment = environment
+    assert "attempts in the history of tasks.default" in local.ok("erase", "customer_id=4711", "--yes")
+    assert shop.markers() == {}
