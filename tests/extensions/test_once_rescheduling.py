@@ -145,7 +145,8 @@ def test_a_blocked_id_is_dropped_from_its_batch_alone(trials, postroom, caplog):
     assert caplog.text.count(BLOCKED) == 1
 
 
-@pytest.mark.parametrize(("way", "delay"), [("no transaction", 0), *((way, 60) for way in WAYS)])
+@pytest.mark.parametrize("delay", [0, 60])
+@pytest.mark.parametrize("way", WAYS)
 def test_a_flow_that_has_begun_keeps_its_id_and_says_so(trials, postroom, caplog, way, delay):
     trials.sleeper.with_options(job_id="trial-7").enqueue("first")
     postroom.advance(1)
@@ -155,6 +156,19 @@ def test_a_flow_that_has_begun_keeps_its_id_and_says_so(trials, postroom, caplog
     postroom.advance(2 * HOUR)
     assert (names(trials), trials.sleeper.status("trial-7").phase) == (["first"], "cancelled")
     assert "sleeper trial-7 does not start" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["once", "steps"])
+def test_a_replacement_that_comes_too_late_is_reported_but_a_duplicate_is_not(trials, postroom, caplog, kind):
+    job_id = f"late-{kind}"
+    for call in ("first", "duplicate"):
+        getattr(trials, kind).with_options(job_id=job_id).enqueue(call)
+        postroom.advance(1)
+    assert "another id" not in caplog.text
+    reschedule(trials, kind, "no transaction", job_id, "second", 60)
+    postroom.advance(HOUR)
+    assert names(trials) == ["first"]
+    assert caplog.text.count("with another id") == 1
 
 
 def test_the_id_of_a_flow_that_has_ended_as_cancelled_is_not_shown_as_scheduled(trials, postroom, caplog):

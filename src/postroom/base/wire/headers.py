@@ -47,6 +47,8 @@ VERSION: Final = "postroom-version"
 """The version of the payload. The default is 1."""
 CANCELS: Final = "postroom-cancels"
 """True for a cancellation. The handler does not run, now or later, for an event with this id."""
+REPLACES: Final = "postroom-replaces"
+"""True if the publisher has just cancelled this id. To skip the event as a duplicate then deserves a warning."""
 
 # These headers record what has happened to the event.
 ATTEMPTS: Final = "postroom-attempts"

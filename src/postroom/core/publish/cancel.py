@@ -23,6 +23,7 @@ from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
 
 from .caller_transaction import joins_at_call
+from .cancelled_ids import remember_cancelled
 from .publish import in_thread, refuse_async
 
 
@@ -62,6 +63,7 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     request = CancelRequest(
         route.name, id_for_job(route.job, event_id), running=running, connection=connection, job=route.job
     )
+    remember_cancelled(request.queue, request.event_id)
     if connection is None and (database := current().database) is not None and database.can_wait():
         return database.call_blocking(database.for_thread(partial(cancel, request))).answer
     return cancel(request).answer

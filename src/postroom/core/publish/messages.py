@@ -33,6 +33,8 @@ from postroom.core.queues.queue import Route
 from postroom.core.runtime.attempt import running
 from postroom.errors import PostroomError, WrongPayload
 
+from .cancelled_ids import take_cancelled
+
 typed_payload_checks: Final[dict[Any, Callable[[Any], None]]] = {}
 """For a type of payload, a function that warns of the mistakes in a typed one which the type itself allows."""
 
@@ -69,6 +71,9 @@ def message_of(route: Route[Any], content: Content, options: PublishOptions = NO
     if job := _job_of(route, headers):
         event_id = id_for_job(job, event_id)
         check_id(route.name, event_id)
+    is_replacement = options.event_id is not None and take_cancelled(route.name, event_id)
+    if is_replacement:
+        headers[h.REPLACES] = True
     headers = _with_parent(route, event_id, headers)
     if route.has_keys:
         headers = _with_keys(route, content.body, headers)
