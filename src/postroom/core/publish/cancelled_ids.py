@@ -1,7 +1,7 @@
 """The ids that this process has lately cancelled.
 
-A worker skips a second flow or ``once=True`` job with the same id as a duplicate, without a warning. If the application
-has just cancelled that id, it wants a replacement instead, and must be told when it gets none.
+A worker skips a second flow or ``once=True`` job with the same id as a duplicate, without a warning. If the
+application has just cancelled that id, it wants a replacement instead, and must be told when it gets none.
 """
 
 from collections import deque
