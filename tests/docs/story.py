@@ -1,6 +1,6 @@
 """Follows a page of the documentation: writes its files, runs its commands, and compares their output.
 
-- ``python`` whose first line is ``# path.py``: a file, written into the page's folder; ``# path.py, at its end``
+- ``python`` whose first line is ``# path.py``: a file, written into the page's folder; ``# Add to path.py``
   adds to one that is there. Any other ``python`` is a snippet: all snippets of a page are run together at its end.
   ``html`` that begins with ``<!-- path.html -->`` is a file too. ``# path, replace the existing line`` replaces the
   line of that file which assigns the same name as the block's last line.
@@ -28,7 +28,7 @@ from .pages import Block
 _BACKGROUND_COMMAND = re.compile(
     r"\b(postroom worker|process_queue)\b(?!.* --until-empty)| relay\b(?! --create-tables)"
 )
-_FILE = re.compile(r"(?:# |<!-- )([\w./-]+\.(?:py|html))(, at its end)?(?: -->)?\n")
+_FILE = re.compile(r"(?:# |<!-- )(?P<adds>Add to )?(?P<path>[\w./-]+\.(?:py|html))(?: -->)?\n")
 _REPLACEMENT = re.compile(r"# ([\w./-]+), replace the existing line\n")
 _VARYING_OUTPUT = re.compile(
     r"^\d\d:\d\d:\d\d|\b01[0-9A-Z]{24}\b|(?<= in )[\d.]+(?= ms$)|(?<=sqlite:////)\S+(?=/)"
@@ -93,9 +93,9 @@ class Story:
             if file_comment is None:
                 self._snippets.append(block.text)
             else:
-                self._write(file_comment[1], block.text, at_end=bool(file_comment[2]))
+                self._write(file_comment["path"], block.text, at_end=bool(file_comment["adds"]))
         elif block.language == "html" and (page := _FILE.match(block.text)):
-            self._write(page[1], block.text, at_end=bool(page[2]))
+            self._write(page["path"], block.text, at_end=bool(page["adds"]))
         elif block.language == "console":
             self._run_console(block.text)
 
