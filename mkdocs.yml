@@ -62,84 +62,80 @@ nav:
   - Start:
       - Install: install.md
       - Tutorial: tutorial.md
+      - Concepts and guarantees: concepts.md
       - Django: how-to/django.md
+      - Django's tasks: how-to/django-tasks.md
       - FastAPI: how-to/fastapi.md
       - Flask: how-to/flask.md
       - Which API to use: how-to/which-api.md
+      - Migrate from Celery: migrate/celery.md
+      - Migrate from RQ, Dramatiq, Huey or django-q2: migrate/others.md
+      - Compare with other queues: compare.md
       - The example chat: examples/chat.md
       - The example assistant: examples/assistant.md
-  - Jobs:
-      - Define and enqueue: how-to/jobs.md
-      - Transactions: how-to/transactions.md
+      - All pages: contents.md
+  - Jobs and flows:
+      - Define and enqueue jobs: how-to/jobs.md
+      - Enqueue in a transaction: how-to/transactions.md
       - Retries and dead letters: how-to/retries.md
+      - Prevent duplicates: how-to/duplicates.md
       - Timeouts: how-to/timeouts.md
-      - Schedules: how-to/schedules.md
-      - Schedules for each user: how-to/user-schedules.md
-      - Limits and priorities: how-to/limits.md
-      - Order: how-to/order.md
-      - Deduplication: how-to/once.md
       - Status and results: how-to/status.md
-      - Stream a job's output: how-to/output.md
-      - Cancelling: how-to/cancel.md
-      - Secrets in arguments: how-to/secrets.md
-      - Tenant and request id: how-to/context.md
+      - Cancel or reschedule a job: how-to/cancel.md
+      - Schedules: how-to/schedules.md
+      - Test your jobs: how-to/testing.md
+      - Rate limits: how-to/limits.md
+      - Fairness and priorities: how-to/fairness.md
+      - Run jobs in order: how-to/order.md
       - Async jobs: how-to/async-workers.md
-      - Testing: how-to/testing.md
-      - Recipes: how-to/recipes.md
-      - Send webhooks: how-to/webhooks.md
-      - Import a file: how-to/imports.md
-  - Workflows:
-      - Your first flow: how-to/flows.md
-      - Failures and cancelling: how-to/flow-failures.md
-      - Changing code under running flows: how-to/flow-changes.md
-      - A durable AI agent: how-to/agents.md
-  - Queues:
-      - Queues and workers: how-to/queues.md
-      - Zulip's routine: how-to/zulip.md
-      - Batches: how-to/batches.md
-      - Request and reply: how-to/requests.md
-      - Other programs: how-to/foreign-programs.md
-  - Live pages:
-      - Real-time updates: how-to/live-pages.md
-      - Front ends: how-to/live-front-ends.md
-      - Publish from a page: how-to/publish-from-pages.md
-      - nginx: how-to/nginx.md
-  - Django apps:
-      - Overview: how-to/apps.md
-      - Email: how-to/email.md
-      - Inbound email: how-to/inbound-mail.md
+      - Pass a tenant or request id: how-to/context.md
+      - Pass secrets: how-to/secrets.md
+      - Stream a job's output: how-to/output.md
+      - Schedules for each user: how-to/user-schedules.md
+      - Write a flow: how-to/flows.md
+      - When a flow fails: how-to/flow-failures.md
+      - Change a running flow's code: how-to/flow-changes.md
+      - "Recipe: send webhooks": how-to/webhooks.md
+      - "Recipe: import a file": how-to/imports.md
+      - "Recipe: a durable AI agent": how-to/agents.md
+      - More recipes: how-to/recipes.md
+  - Production:
+      - Run and size workers: how-to/consumers.md
+      - Choose a broker: reference/brokers.md
+      - PostgreSQL: how-to/postgresql.md
+      - RabbitMQ: how-to/rabbitmq.md
+      - Deploy: operations.md
+      - Containers: containers.md
+      - Hosted services: hosting.md
+      - Create tables with Alembic: how-to/alembic.md
+      - Dashboard: how-to/dashboard.md
+      - Alerts: how-to/alerts.md
+      - Monitoring: how-to/monitoring.md
+      - Job history: how-to/history.md
+      - Search and erase: how-to/search.md
+      - Troubleshooting: troubleshooting.md
+      - Backup: backup.md
+      - Security: security.md
+      - Upgrade Postroom: upgrading.md
+  - Add-ons:
+      - Bundled Django apps: how-to/apps.md
+      - Send email: how-to/email.md
+      - Receive email: how-to/inbound-mail.md
       - Push notifications: how-to/push.md
       - Error tracking: how-to/errors.md
       - Slow queries: how-to/slow-queries.md
       - Page views: how-to/activity.md
-      - Markdown: how-to/markdown.md
-      - Django's tasks: how-to/django-tasks.md
+      - Render Markdown: how-to/markdown.md
       - Schedules in the admin: how-to/django-schedules.md
-  - Production:
-      - Choose a broker: reference/brokers.md
-      - PostgreSQL: how-to/postgresql.md
-      - RabbitMQ: how-to/rabbitmq.md
-      - Alembic: how-to/alembic.md
-      - Deploy: operations.md
-      - Containers: containers.md
-      - Hosted services: hosting.md
-      - Workers and sizing: how-to/consumers.md
-      - Backup: backup.md
-      - Security: security.md
-  - Operate:
-      - Dashboard: how-to/dashboard.md
-      - Alerts: how-to/alerts.md
-      - Monitoring: how-to/monitoring.md
-      - Search and erase: how-to/search.md
-      - History: how-to/history.md
-      - Troubleshooting: troubleshooting.md
-  - Migrate:
-      - From Celery: migrate/celery.md
-      - From RQ, Dramatiq, Huey or django-q2: migrate/others.md
-  - Explanation:
-      - Concepts and guarantees: concepts.md
-      - Performance: performance.md
-      - Comparison: compare.md
+      - Live pages: how-to/live-pages.md
+      - "Live pages: front ends": how-to/live-front-ends.md
+      - "Live pages: publish from a page": how-to/publish-from-pages.md
+      - "Live pages: nginx": how-to/nginx.md
+      - Zulip's API: how-to/queues.md
+      - Zulip's routine: how-to/zulip.md
+      - Process events in batches: how-to/batches.md
+      - Request and reply: how-to/requests.md
+      - Publish from other languages: how-to/foreign-programs.md
   - Reference:
       - API: reference/api.md
       - "API: jobs": reference/api/jobs.md
@@ -150,18 +146,25 @@ nav:
       - "API: Zulip's names": reference/api/zulip.md
       - "API: live events": reference/api/live.md
       - "API: setup and testing": reference/api/setup.md
+      - Errors: reference/errors.md
       - Commands: reference/commands.md
       - Settings: reference/settings.md
-      - Limits: reference/limits.md
-      - Errors: reference/errors.md
+      - Size limits: reference/limits.md
       - System checks: reference/checks.md
-      - Celery's settings: reference/celery.md
+      - Jobs in detail: reference/jobs.md
+      - Results and output in detail: reference/results.md
+      - Flows in detail: reference/flows.md
+      - Testing in detail: reference/testing.md
+      - Django in detail: reference/django.md
+      - Celery in detail: reference/celery.md
+      - Workers in detail: reference/workers.md
+      - Brokers in detail: reference/broker-details.md
+      - History and search in detail: reference/history.md
+      - The dashboard in detail: reference/dashboard.md
+      - Add-ons in detail: reference/add-ons.md
       - Message format: reference/messages.md
-      - Worker processes: reference/workers.md
       - What Postroom patches: reference/patches.md
-  - Project:
-      - Contents: contents.md
-      - Upgrading: upgrading.md
+      - Performance: performance.md
       - Public API and stability: reference/public-interface.md
       - Security policy: security-policy.md
   # The search leaves out this section.

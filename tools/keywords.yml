@@ -7,9 +7,10 @@ how-to/retries.md: retry exponential backoff jitter failed job attempts dlq requ
 how-to/timeouts.md: time limit hang stuck kill job
 how-to/schedules.md: cron crontab beat recurring interval daily later
 how-to/user-schedules.md: dynamic runtime customer cron
-how-to/limits.md: throttle priority debounce concurrency tenant noisy neighbor queued twice
+how-to/limits.md: throttle concurrency tenant expire
+how-to/fairness.md: priority urgent tenant noisy neighbor
 how-to/order.md: fifo sequential serial ordering
-how-to/once.md: exactly once idempotent idempotency duplicate deduplicate twice
+how-to/duplicates.md: exactly once idempotent idempotency duplicate deduplicate twice unique debounce queued
 how-to/status.md: job result return value state progress bar
 how-to/output.md: streaming sse tokens llm
 how-to/cancel.md: revoke abort stop terminate

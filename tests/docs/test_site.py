@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tools import commands, site
+from tools import commands, contents, site
 
 from .pages import ROOT, links, pages
 
@@ -13,6 +13,10 @@ def test_each_page_is_in_the_navigation_once() -> None:
     expected = {*pages(), *ROOT.glob("examples/*/README.md")}
     listed = [place for _, section in site.navigation() for place in section.values()]
     assert sorted(listed) == sorted(places[page] for page in expected), "update nav in mkdocs.yml"
+
+
+def test_the_list_of_contents_is_current() -> None:
+    assert contents.PAGE.read_text("utf-8") == contents.text(), "run .venv/bin/python -m tools.contents"
 
 
 @pytest.mark.medium
