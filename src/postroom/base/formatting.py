@@ -80,6 +80,17 @@ def format_duration(seconds: float | None) -> str:
     return " ".join(parts[:2])
 
 
+def describe_duration(seconds: float) -> str:
+    """Returns a rounded duration for use in a sentence: ``90 seconds``, ``14 minutes``, ``3 hours``. Tables use
+    ``format_duration``."""
+    if seconds < 1:
+        return format_duration(seconds)
+    for unit, unit_seconds in (("day", 86400), ("hour", 3600), ("minute", 60)):
+        if round(seconds) >= 2 * unit_seconds or round(seconds) == unit_seconds:
+            return pluralize(round(seconds / unit_seconds), unit)
+    return pluralize(round(seconds), "second")
+
+
 def format_precise_duration(seconds: float | None) -> str:
     """Formats a duration as ``format_duration`` does, but keeps a decimal below 10 ms and below 10 s."""
     # The bounds are the values that round to 10 ms, 1 s and 10 s.
