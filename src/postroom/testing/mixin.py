@@ -60,29 +60,37 @@ class PostroomMixin:
             return super().run(result)  # type: ignore[misc,no-any-return]
 
     def published(self, queue: "QueueLike") -> list[Any]:
+        """Returns the jobs that the test has enqueued on this queue. See ``PostroomFixture.published``."""
         return _room().published(queue)
 
     def live_events(self) -> "list[LiveEvent]":
+        """Returns the live events that the test has sent. See ``PostroomFixture.live_events``."""
         return _room().live_events()
 
     def outcomes(self) -> "list[LiveOutcome]":
+        """Returns the outcomes that were sent to pages. See ``PostroomFixture.outcomes``."""
         return _room().outcomes()
 
     def revoked(self) -> list[str]:
+        """Returns the users whose live connections the test has revoked. See ``PostroomFixture.revoked``."""
         return _room().revoked()
 
     def drain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
+        """Runs the jobs that are waiting. See ``PostroomFixture.drain``."""
         return _room().drain(raises=raises, timeouts=timeouts)
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
+        """Runs the jobs that are waiting. See ``PostroomFixture.adrain``."""
         return await _room().adrain(raises=raises, timeouts=timeouts)
 
     def advance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> "Drained":
+        """Moves the clock forward, and runs the jobs that become due. See ``PostroomFixture.advance``."""
         return _room().advance(duration, raises=raises, schedules=schedules)
 
     async def aadvance(
         self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True
     ) -> "Drained":
+        """Moves the clock forward, and runs the jobs that become due. See ``PostroomFixture.aadvance``."""
         return await _room().aadvance(duration, raises=raises, schedules=schedules)
 
 

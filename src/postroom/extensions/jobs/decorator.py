@@ -36,7 +36,7 @@ from postroom.extensions.calls.definition import JobDefinition, function_to_decl
 from postroom.extensions.calls.function import DeclaredFunction
 from postroom.extensions.calls.keywords_codec import codec_of_job
 
-from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names
+from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names, document_methods
 from .observer import ObserverMethods
 from .shared_queue import add_job, assignment_on_shared
 
@@ -92,6 +92,9 @@ class Job(ObserverMethods[R_co], Protocol[P, R_co]):
     async def aset_limits(self, **options: Unpack[LimitOptions]) -> None: ...
 
 
+document_methods(Job)
+
+
 class _JobDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Job[P, R]: ...
 
@@ -117,11 +120,11 @@ def job(name: Any = None, **options: Any) -> Any:
     Other Parameters: Retries and timeouts
         max_attempts: The job becomes a dead letter after this many failed attempts, including crashes. The default is
             10.
-        backoff: The longest delay before the first retry. It doubles with each retry, up to an hour, and the actual
-            delay is random below it. The default is 5 seconds. A list, such as ``[5, 300, 7200]``, gives the delay
-            before each retry instead, up to a year. Its last delay repeats, and jitter takes off up to a tenth.
-        retry_for: The seconds after the job's first failure at which its last retry is due. If that fails, the job
-            becomes a dead letter. Without ``max_attempts``, the number of attempts is then not limited.
+        backoff: The longest delay before the first retry. The default is 5 seconds. This maximum doubles with each
+            retry, up to an hour, and the worker picks a random delay below it. You can also give a list of delays of
+            up to a year, such as ``[5, 300, 7200]``. The last one repeats, and jitter shortens each by up to 10 %.
+        retry_for: For how many seconds after its first failure the job is retried. Then it becomes a dead letter.
+            If you give no ``max_attempts``, the job may have any number of attempts in that time.
         retry_rules: Overrides these three options for certain exceptions and their subclasses.
             ``{InvalidAddress: RetryRule(max_attempts=1)}`` makes the job a dead letter at once.
         max_crashes: The job becomes a dead letter after it has crashed this many processes. A kill at the time limit
@@ -129,22 +132,22 @@ def job(name: Any = None, **options: Any) -> Any:
         timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
             the job, or an async job's task is cancelled. If it does not end, its process is killed, by default 8
             seconds later. The default is 300.
-        expires: The seconds after which a call is discarded instead of started or retried. They begin after its
-            delay and ``debounce_max``. A call's own ``expires`` replaces them. By default, calls do not expire.
+        expires: After this many seconds, a waiting job is discarded instead of started or retried. The time begins
+            after any delay and ``debounce_max``. ``with_options`` can override it. By default, jobs do not expire.
 
     Other Parameters: Workers and queues
         group: Says which workers run the job: ``postroom worker low`` serves the group ``"low"``, and ``--exclude
             low`` everything else. The job keeps its own queue and all its options.
-        priority: How important this job is beside other jobs, from -2 to 2. The default is 0. A full worker gives
-            most starts to the higher ones, and starves none. A call's ``priority`` only orders the job's own queue.
+        priority: The job's importance compared with other jobs, from -2 to 2. The default is 0. A busy worker prefers
+            higher priorities, but starves no job. The ``priority`` of ``with_options`` applies only within a queue.
         queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
             the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
             limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
 
     Other Parameters: Schedules
-        every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one job,
-            however many workers run, and after a crash perhaps twice with the same id. Each parameter needs a
-            default. By default, runs do not overlap.
+        every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. One job is enqueued at each
+            scheduled time, however many workers run. After a crash, it may be enqueued twice with the same id. Each
+            parameter of the function needs a default. By default, runs do not overlap.
         missed: What is enqueued for the times when no worker ran: a job for the ``"latest"``, which is the default,
             one for ``"all"`` of them (up to 1,000), or ``"none"``.
 
@@ -152,11 +155,11 @@ def job(name: Any = None, **options: Any) -> Any:
         limit: How many jobs may run at the same time, on all workers together.
         rate: How many jobs may start on all workers together, evenly spread, as in ``"100/m"`` (s, m, h, d).
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
-        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by`` or ``unique_by``.
-        total_rate: Like ``rate``, but it always counts the whole queue.
-        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. Beside
-            ``limit_by``, it must be the same key.
-        priorities: The calls may have any ``priority``. A key or a limit allows that anyway.
+        total_limit: Like ``limit``, but always for the whole queue, even with ``limit_by`` or ``unique_by``.
+        total_rate: Like ``rate``, but always for the whole queue.
+        fair_by: A key, such as the customer. Customers take turns, and a customer who is alone gets every worker. If
+            you also give ``limit_by``, it must be the same key.
+        priorities: Allows every ``priority`` in ``with_options``. You do not need it if the job has a key or a limit.
         order_by: A key. Jobs with the same key run one at a time, in the order in which they were enqueued. The later
             ones wait while a failed job is retried. It cannot be combined with ``unique_by``.
 

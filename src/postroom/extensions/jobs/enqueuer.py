@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypedDict, Unpack
 
 from msgspec import structs
 
@@ -10,13 +10,16 @@ from postroom.base.system.annotations import mark_coroutine_function
 from postroom.base.text.guesses import option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
-from postroom.extend import PublishOptions, asend, in_callers_transaction, refuse_async, send
+from postroom.extend import PublishOptions, Route, asend, in_callers_transaction, refuse_async, send
 from postroom.extensions.calls.definition import JobDefinition
 from postroom.extensions.former_names import given_twice
 
 from .observer import Observer
 
 P = ParamSpec("P")
+
+_ENQUEUER_METHODS: Final = ("enqueue", "aenqueue", "enqueue_many", "aenqueue_many", "with_options")
+_OBSERVER_METHODS: Final = ("status", "astatus", "cancel", "acancel", "output", "result", "aresult")
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -110,8 +113,9 @@ class Enqueuer(Generic[P]):
             expires: Seconds or a ``timedelta`` after which the job is discarded instead of started or retried. A flow
                 that has begun does not expire.
             urgent: The job overtakes the queue's waiting jobs that are not urgent. Not with ``order_by``.
-            priority: -2 to 2. Higher ones start first, but each fifth start goes to lower ones. The default is 0, and
-                ``urgent`` is 1. The others need a key, a limit or ``priorities=True``.
+            priority: From -2 to 2. Higher priorities start first, but every fifth start goes to a lower one. The
+                default is 0, and ``urgent`` is 1. For other values, the job needs a key, a limit or
+                ``priorities=True``.
             timeout: Seconds or a ``timedelta`` that replace the job's time limit.
             hard_timeout: The run time after which the job's process is killed, within a second unless Celery's tasks
                 run there too. If ``timeout`` is not given, it is the same.
@@ -166,14 +170,21 @@ def add_methods(definition: JobDefinition) -> None:
     """Gives the function of a job or a flow its methods. It remains a function, so that it can be inspected,
     patched and used as a step."""
     definition.attach()
-    attributes = vars(definition.function)
     enqueuer: Enqueuer[...] = Enqueuer(definition, PublishOptions())
-    for method in ("enqueue", "aenqueue", "enqueue_many", "aenqueue_many", "with_options"):
-        attributes[method] = getattr(enqueuer, method)
     observer = Observer(definition.route, definition.function)
-    for method in ("status", "astatus", "cancel", "acancel", "output", "result", "aresult"):
-        attributes[method] = getattr(observer, method)
-    attributes.update(set_limits=definition.route.set_limits, aset_limits=definition.route.aset_limits)
+    _copy_methods(definition.function, enqueuer, observer, definition.route)
+
+
+def document_methods(protocol: type) -> None:
+    """Replaces the stubs of a protocol by the real methods, so that ``help()`` shows their documentation."""
+    _copy_methods(protocol, Enqueuer, Observer, Route)
+
+
+def _copy_methods(target: object, enqueuer: object, observer: object, route: object) -> None:
+    owners = ((enqueuer, _ENQUEUER_METHODS), (observer, _OBSERVER_METHODS), (route, ("set_limits", "aset_limits")))
+    for owner, methods in owners:
+        for method in methods:
+            setattr(target, method, getattr(owner, method))
 
 
 def check_names(what: str, options: Mapping[str, Any], names: Collection[str], error: type[PostroomError]) -> None:
