@@ -38,23 +38,6 @@ plugins:
   - search:
       # Filler words count as separators, so that whole questions match. tools/search.py adjusts the rest.
       separator: '[\s\-_,:!?=\[\]()\\"`/]+|\.(?!\d)|\b(?:[Aa]|[Aa]n|[Tt]he|[Ii]|[Mm]y|[Mm]e|[Oo]ur|[Ww]e|[Yy]ou|[Yy]our|[Hh]ow|[Ww]hat|[Ww]here|[Ww]hen|[Ww]hy|[Ww]hich|[Dd]o|[Dd]oes|[Cc]an|[Ss]hould|[Ii]s|[Aa]re|[Bb]e|[Bb]eing|[Ii]t|[Ii]ts|[Tt]his|[Tt]hat|[Tt]hem|[Tt]o|[Oo]f|[Oo]n|[Ii]n|[Aa]t|[Ff]or|[Ff]rom|[Ww]ith|[Aa]nd|[Oo]r|[Oo]nly|[Tt]oo|[Ii]f|[Gg]et|[Gg]ets|[Hh]appens?|[Aa]void|[Mm]ake|[Ww]ant|[Nn]eed|[Ww]ay|[Tt]here|[Ww]ill|[Hh]ave|[Hh]as|[Ss]ee|[Kk]now|[Uu]se|[Ss]ome|[Aa]ny|[Aa]bout)\b'
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [src]
-          options:
-            docstring_style: google
-            docstring_section_style: list
-            heading_level: 3
-            members_order: source
-            filters: ["!^_"]
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_heading: false
-            show_root_toc_entry: false
-            show_signature_annotations: true
-            show_source: false
 
 # Paths are below docs/, except those of OUTSIDE in tools/site.py.
 nav:

@@ -1,23 +1,27 @@
-"""A Griffe extension that shows the public names as their users see them.
+"""Writes the docstrings of the public names into the pages of the API reference.
 
-Some of them are assembled at run time, and most are defined in private modules. So this replaces each name that has
-a directive in the reference by a copy with only its public members, and with annotations that name no module.
-The package is loaded once, by whichever page is built first, so the first directive of each page names this file.
+A page marks the place with ``<!-- docstring of postroom.job -->`` and ``<!-- end -->``, and the rest of it is written
+by hand. Some public names are assembled at run time, and most are defined in private modules. So each is first copied
+with only its public members, and with annotations that name no module.
 """
 
 import inspect
 import re
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import griffe
-from pymdownx.slugs import slugify
 
 from postroom.core.queues.option_table import DEFAULTS
 
-REFERENCE = Path(__file__).parent.parent / "docs" / "reference"
+ROOT = Path(__file__).resolve().parents[1]
+REFERENCE = ROOT / "docs" / "reference"
+PAGES = [*sorted(REFERENCE.glob("api/*.md")), REFERENCE / "errors.md"]
+
+PLACE = re.compile(r"^<!-- docstring of postroom\.(\S+) -->\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
+WIDTH = 118
 
 CALLED_CLASSES = {
     "assign_queue": "core.queues.assign.AssignHandler",
@@ -56,28 +60,92 @@ ALIASES = {
     "Missed": "str",
 }
 
-
-def directives(pages: Iterable[Path]) -> dict[str, str]:
-    """Returns the link to each directive's heading, by its path below ``postroom``. The pages are in one folder."""
-    anchor = slugify(case="lower")  # as in mkdocs.yml
-    return {
-        path: f"{page.name}#{anchor(heading, '-')}"
-        for page in pages
-        for heading, path in re.findall(r"^### (.+)\n\n::: postroom\.(\S+)", page.read_text("utf-8"), re.MULTILINE)
-    }
+SECTION_TITLES = {
+    griffe.DocstringSectionParameters: "Parameters",
+    griffe.DocstringSectionOtherParameters: "Options",
+    griffe.DocstringSectionAttributes: "Attributes",
+    griffe.DocstringSectionRaises: "Raises",
+}
 
 
-class PublicNames(griffe.Extension):
-    def on_package(self, *, pkg: griffe.Module, **kwargs: Any) -> None:
-        copies = {}
-        for pages in (sorted(REFERENCE.glob("api/*.md")), [REFERENCE / "errors.md"]):
-            copier = Copier(pkg, directives(pages))
-            copies |= {path: copier.public(path) for path in copier.links}
-        for path, copy in copies.items():
-            if copy.is_function or "__init__" in copy.members:
-                copy.docstring.parsed.insert(0, signature(copy))
-            pkg.del_member(path)
-            pkg.set_member(path, copy)
+def texts() -> dict[Path, str]:
+    """Returns the text that each page should have."""
+    package = griffe.load("postroom", search_paths=[ROOT / "src"])
+    return {page: _text(page, package) for page in PAGES}
+
+
+def _text(page: Path, package: Any) -> str:
+    copier = Copier(package, links(each for each in PAGES if each.parent == page.parent))
+
+    def fill(place: re.Match[str]) -> str:
+        parts = [f"<!-- docstring of postroom.{place[1]} -->", *describe(copier.public(place[1])), "<!-- end -->"]
+        return "\n\n".join(parts)
+
+    return PLACE.sub(fill, page.read_text("utf-8")).replace(f"]({page.name}#", "](#")
+
+
+def links(pages: Iterable[Path]) -> dict[str, str]:
+    """Returns the link to each name's heading, by its path below ``postroom``. The pages are in one folder."""
+    found = {}
+    for page in pages:
+        for heading, path in re.findall(r"### (.+)\n\n<!-- docstring of postroom\.(\S+)", page.read_text("utf-8")):
+            anchor = re.sub(r"[^\w ]", "", heading).lower().replace(" ", "-")
+            found[path] = f"{page.name}#{anchor}"
+    return found
+
+
+def describe(public: Any) -> Iterator[str]:
+    """Yields the paragraphs about an object and its members."""
+    if public.is_function or "__init__" in public.members:
+        yield signature(public)
+    if public.is_attribute:
+        yield paragraphs(public.docstring.value)
+        return
+    for section in public.docstring.parsed:
+        yield from _describe_section(section)
+    for name, member in public.members.items():
+        if name != "__init__":
+            yield f"#### `{public.name}.{name}`"
+            yield from describe(member)
+
+
+def _describe_section(section: Any) -> Iterator[str]:
+    if isinstance(section, griffe.DocstringSectionText):
+        yield paragraphs(section.value)
+    elif isinstance(section, griffe.DocstringSectionReturns):
+        yield paragraphs(f"**Returns:** {section.value[0].description}")
+    else:
+        yield f"**{section.title or SECTION_TITLES[type(section)]}:**"
+        yield "\n".join(wrap(f"- {_label(item)}: {item.description}", indent="  ") for item in section.value)
+
+
+def _label(item: Any) -> str:
+    if isinstance(item, griffe.DocstringRaise):
+        return f"`{item.annotation}`"
+    if item.annotation is None:
+        return f"**`{item.name}`**"
+    return f"**`{item.name}`** (`{item.annotation}`)"
+
+
+def paragraphs(text: str) -> str:
+    """Converts the paragraphs of a docstring. An indented one is Python code."""
+    converted = []
+    for paragraph in text.split("\n\n"):
+        if paragraph.startswith("    "):
+            converted.append(code(textwrap.dedent(paragraph)))
+        else:
+            converted.append(wrap(paragraph.replace("::", ":")))
+    return "\n\n".join(converted)
+
+
+def wrap(text: str, indent: str = "") -> str:
+    one_line = " ".join(text.replace("``", "`").split())
+    return textwrap.fill(one_line, WIDTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+
+
+def code(text: str) -> str:
+    """Returns a code block. The tests of the manual run blocks of ``python``, but not of ``py``."""
+    return f"```py\n{text}\n```"
 
 
 class Copier:
@@ -104,8 +172,7 @@ class Copier:
                     if member.is_function:
                         its = self.function(key, member)
                     else:
-                        its = griffe.Attribute(key, annotation=plain(member.annotation), docstring=member.docstring)
-                    its.lineno = len(copy.members) + 1
+                        its = griffe.Attribute(key, docstring=member.docstring)
                     copy.set_member(key, its)
         return copy
 
@@ -125,7 +192,6 @@ class Copier:
                 for each in section.value:
                     each.annotation = plain(each.annotation or source.all_members[each.name].annotation)
             elif isinstance(section, griffe.DocstringSectionOtherParameters):
-                section.title = f"{section.title or 'Options'}:"
                 types = self.package[OPTION_TYPES[name]].all_members
                 for option in section.value:
                     option.annotation = plain(types[option.name].annotation)
@@ -135,8 +201,8 @@ class Copier:
         return f"[{name[0]}]({self.links[name[1]]})" if name[1] in self.links else name[0]
 
 
-def signature(public: Any) -> griffe.DocstringSectionText:
-    """Returns the signature as a code block, because mkdocstrings shows none below a heading of the page's own."""
+def signature(public: Any) -> str:
+    """Returns the signature as a code block, without the annotations, which the list of parameters has."""
     bare = inspect.Signature(
         [
             inspect.Parameter(each.name, getattr(inspect.Parameter, each.kind.name.upper()))
@@ -150,7 +216,7 @@ def signature(public: Any) -> griffe.DocstringSectionText:
         text = f"async {text}"
     if public.is_function and public.returns:
         text += f" -> {public.returns}"
-    return griffe.DocstringSectionText(f"```python\n{textwrap.fill(text, 76, subsequent_indent='    ')}\n```")
+    return code(textwrap.fill(text, 76, subsequent_indent="    "))
 
 
 def parameters(source: Any) -> list[griffe.Parameter]:
@@ -190,3 +256,12 @@ def plain(annotation: Any) -> str | None:
     if annotation is None or str(annotation) in ("Any", "F", "UnsetType"):
         return None
     return re.sub(r"\w+", lambda word: ALIASES.get(word[0], word[0]), str(annotation).replace(" | UnsetType", ""))
+
+
+def main() -> None:
+    for page, text in texts().items():
+        page.write_text(text, "utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -12,11 +12,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import griffe
 import yaml
 
 from . import search
-from .api import PublicNames
 
 TOOLS = Path(__file__).resolve().parent
 ROOT = TOOLS.parent
@@ -39,7 +37,6 @@ OUTSIDE = {
 
 _CODE_OR_LINK = re.compile(r"^```.*?^```$|(`+).+?\1|\]\((?P<path>[^)\s#:]+)(?=[#)])", re.MULTILINE | re.DOTALL)
 _ALERT = re.compile(r"^> \[!(NOTE|TIP|WARNING)\]\n((?:>.*\n)+)", re.MULTILINE)
-_DIRECTIVE = re.compile(r"^::: postroom\.(\S+)\n((?: +.*\n)*)", re.MULTILINE)
 
 
 def sources() -> dict[Path, str]:
@@ -96,38 +93,18 @@ def _admonition(alert: re.Match[str]) -> str:
 
 def write_for_assistants(staged: Path, site: Path) -> None:
     """Writes ``llms.txt``, ``llms-full.txt``, and a Markdown copy beside each page."""
-    package = griffe.load("postroom", search_paths=[ROOT / "src"], extensions=griffe.load_extensions(PublicNames))
-
-    def expand(directive: re.Match[str]) -> str:
-        options = (yaml.safe_load(directive[2]) or {}).get("options", {})
-        return "\n\n".join(_describe(package[directive[1]], options.get("members", True))) + "\n"
-
     primer = (TOOLS / "primer.txt").read_text("utf-8")
     index = [f"# {CONFIG['site_name']}\n\n> {CONFIG['site_description']}\n\n{primer.strip()}"]
     full = []
     for section, pages in navigation():
         index.append(f"\n## {section}\n")
         for title, place in pages.items():
-            text = _DIRECTIVE.sub(expand, (staged / place).read_text("utf-8"))
+            text = (staged / place).read_text("utf-8")
             (site / place).write_text(text, "utf-8")
             index.append(f"- [{title}]({place})")
             full.append(f"<!-- {place} -->\n\n{text}")
     (site / "llms.txt").write_text("\n".join(index) + "\n", "utf-8")
     (site / "llms-full.txt").write_text("\n".join(full), "utf-8")
-
-
-def _describe(item: griffe.Object, members: bool | list[str]) -> Iterator[str]:
-    """Yields the signature and docstring of an object and of its members, as mkdocstrings does in HTML."""
-    signature = item.signature() if item.is_function or item.is_class else ""
-    signature = signature.replace("(/, ", "(")  # Griffe omits self, but keeps the slash after it.
-    yield f"`{'async ' if 'async' in item.labels else ''}{signature or item.name}`"
-    if item.docstring:
-        yield item.docstring.value
-    if members is True:
-        members = [name for name in item.members if not name.startswith("_") and name not in item.imports]
-        members = [name for name in members if item[name].docstring]
-    for name in members or ():
-        yield from _describe(item[name], True)
 
 
 def build(project: Path) -> Path:
@@ -140,14 +117,11 @@ def build(project: Path) -> Path:
     built = subprocess.run(
         [sys.executable, "-m", "zensical", "build", "--clean", "--strict"],
         cwd=project,
-        # mkdocstrings formats signatures with the ruff of this environment.
-        env={**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
     )
-    # --strict does not count the warnings about docstrings.
-    if built.returncode or re.search(r"warning|griffe|mkdocstrings", built.stdout, re.IGNORECASE):
+    if built.returncode:
         sys.exit(re.sub(r"\x1b\[[\d;]*m", "", built.stdout))
     search.adjust(site, excluded=dict(navigation())["For contributors"].values())
     write_for_assistants(staged, site)

@@ -1,6 +1,7 @@
 """The reference documents the whole public interface."""
 
 import inspect
+import pydoc
 import re
 from pkgutil import resolve_name
 from typing import Any, TypeVar
@@ -16,7 +17,7 @@ from postroom.core.queues.options import HandlerOptions
 from postroom.extensions.jobs.decorator import JobOptions
 from postroom.extensions.jobs.enqueuer import EnqueueOptions, Enqueuer
 from postroom.extensions.jobs.observer import Observer
-from postroom.testing import faults
+from postroom.testing import PostroomFixture, PostroomMixin, faults
 from postroom.testing.room import Room
 
 from .pages import ROOT
@@ -29,7 +30,7 @@ def page(name: str) -> str:
 
 
 API = sorted(f"api/{path.stem}" for path in REFERENCE.glob("api/*.md"))
-DIRECTIVES = re.findall(r"^::: (\S+)$", "".join(map(page, API)), re.MULTILINE)
+DOCUMENTED = re.findall(r"^<!-- docstring of (\S+) -->$", "".join(map(page, API)), re.MULTILINE)
 INTERNAL = {"attach", "answer", "record"}
 CALLED_CLASSES = (
     postroom.Queue,
@@ -72,18 +73,25 @@ def undocumented(function: Any, owner: object) -> set[str]:
 
 
 @pytest.mark.parametrize("module", ["", ".alembic", ".flask", ".live", ".mount", ".sqlalchemy", ".testing", ".zulip"])
-def test_every_public_name_has_a_directive(module: str) -> None:
-    shown = [resolve_name(path) for path in DIRECTIVES]
+def test_every_public_name_is_in_the_reference(module: str) -> None:
+    shown = [resolve_name(path) for path in DOCUMENTED]
     public = resolve_name(f"postroom{module}")
     assert not [name for name in public.__all__ if getattr(public, name) not in shown]
 
 
-@pytest.mark.parametrize("name", [*API, "errors"])
-def test_the_first_directive_of_a_page_loads_the_extension(name: str) -> None:
-    assert "extensions: [tools/api.py]" in page(name).partition("\n::: ")[2].splitlines()[1]
+@pytest.mark.usefixtures("own_registry")
+def test_help_describes_each_method_of_a_job_a_run_and_a_test() -> None:
+    @postroom.job
+    def send_invite() -> None: ...
+
+    for owner in (send_invite, postroom.Job, postroom.Run, postroom.AsyncRun, PostroomMixin, PostroomFixture):
+        for name, method in inspect.getmembers(owner, inspect.isroutine):
+            if not name.startswith("_"):
+                assert inspect.getdoc(method), f"{owner}.{name}"
+                assert "Helper for @overload" not in pydoc.render_doc(method), f"{owner}.{name}"
 
 
-@pytest.mark.parametrize("path", DIRECTIVES)
+@pytest.mark.parametrize("path", DOCUMENTED)
 def test_every_parameter_and_field_is_documented(path: str) -> None:
     public, module = resolve_name(path), resolve_name(path.rpartition(".")[0])
     assert public.__doc__
@@ -146,10 +154,10 @@ def test_every_setting_and_its_variable_is_named() -> None:
             assert f"`POSTROOM_{setting.upper()}`" in page("settings")
 
 
-def test_every_error_has_a_directive() -> None:
+def test_every_error_is_in_the_reference() -> None:
     for public, value in vars(errors).items():
         if inspect.isclass(value) and issubclass(value, Exception):
-            assert f"::: postroom.errors.{public}\n" in page("errors")
+            assert f"<!-- docstring of postroom.errors.{public} -->" in page("errors")
 
 
 def test_every_system_check_is_named() -> None:
