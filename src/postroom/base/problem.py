@@ -3,26 +3,15 @@
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final
-from urllib.parse import quote
 
 from msgspec import Struct, field, structs
 
 from .formatting import first_line, truncate
 from .policy.checks import CheckState, Level
 from .policy.failures import MAX_ERRORS
+from .state_table import QUEUE, STATES
 
 BACKLOGS: Final = frozenset({CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY})
-
-EXPECTED: Final = frozenset(
-    {
-        CheckState.PAUSED,
-        CheckState.STARTING,
-        CheckState.STOPPING,
-        CheckState.NEEDS_NEWER_CODE,
-        CheckState.LONG_RUNNING,
-    }
-)
-"""States that are part of a deploy, of maintenance or of a long job. They are shown, but send no alert."""
 
 MAX_HEADLINE_LENGTH: Final = 300
 
@@ -69,23 +58,16 @@ class Problem(Struct, frozen=True):
 
     @property
     def alerts(self) -> bool:
-        """Whether the problem sends an alert if it lasts, which it does unless its state is ``EXPECTED``."""
-        return self.state not in EXPECTED
+        """Whether the problem sends an alert if it lasts."""
+        return STATES[self.state].confirmations is not None
 
     @property
     def path(self) -> str:
         """The page that shows more, relative to the dashboard's first page."""
-        if self.state in (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN):
-            return "schedules/"
-        if self.state in (CheckState.MEMORY_GROWS, CheckState.OLD_CODE):
-            return "consumers/"
-        if not self.queue:
-            return ""
-        if self.state is CheckState.DEAD_LETTERS:
-            return f"dead/?queue={quote(self.queue, safe='')}"
-        if self.state is CheckState.FLOWS_WAITING:
-            return f"queue/{quote(self.queue)}/flows/"
-        return f"queue/{quote(self.queue)}/"
+        page = STATES[self.state].page
+        if page is None or not page.is_primary:
+            page = QUEUE
+        return page.path(self.queue).partition("#")[0]
 
     def sentence(self, private: bool = False) -> str:
         """Returns ``what`` with the error. With ``private``, it includes the values from payloads."""

@@ -50,7 +50,7 @@ SEVERITY = (Level.OK, Level.WARNING, Level.UNKNOWN, Level.CRITICAL)
 
 
 class CheckState(enum.StrEnum):
-    """All states that a check can report. ``cli/troubleshooting.md`` has an entry for each."""
+    """All states that a check can report. ``base/state_table.py`` has a row for each."""
 
     FINE = "fine"
     STARTING = "starting"

@@ -10,23 +10,10 @@ from msgspec import Struct, field, structs
 
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem
+from postroom.base.state_table import CHECKS_TO_CONFIRM, STATES
 
 from .queue_state import ALL_CONSUMERS
 
-CHECKS_TO_CONFIRM: Final = 3
-"""The number of checks in a row that must find a problem, because a restart is no incident."""
-CHECKS_TO_CONFIRM_BY_STATE: Final = {
-    CheckState.DEAD_LETTERS: 1,
-    # Their detectors have waited already.
-    CheckState.OFTEN_FAILING: 2,
-    CheckState.RETRYING: 2,
-    CheckState.OLD_PAUSE: 2,
-    CheckState.OLD_KEY_PAUSE: 2,
-    CheckState.SCHEDULE_LATE: 2,
-    CheckState.FLOWS_WAITING: 2,
-    CheckState.MEMORY_GROWS: 2,
-    CheckState.OPEN_TRANSACTION: 2,
-}
 CHECKS_TO_RESOLVE: Final = 4
 """The number of checks in a row without a problem, after which it is resolved. It is multiplied by ``DAMPING_FACTOR``
 each time that the problem returns, up to ``CHECKS_PER_HOUR``."""
@@ -68,16 +55,6 @@ _ATTEMPT_STATES: Final = (
     CheckState.DROPPED,
 )
 _OUTBOX_STATES: Final = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_TABLES)
-STATES_BY_SOURCE: Final = {
-    "metrics": (*_ATTEMPT_STATES, CheckState.SLOW, CheckState.CUT_OFF),
-    "schedules": (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN),
-    "flows": (CheckState.FLOWS_WAITING,),
-    "delay queues": (CheckState.DELAYS_BLOCKED,),
-    "limits": (CheckState.OLD_KEY_PAUSE, CheckState.UNUSED_LIMITS),
-    "audit log": (CheckState.OLD_PAUSE,),
-    "outbox": (*_OUTBOX_STATES, CheckState.NO_DATABASE),
-}
-"""The states that are hidden while a source cannot be read. A source that is not listed hides all."""
 
 
 class AlertReason(enum.StrEnum):
@@ -274,7 +251,7 @@ def _find_new_errors(incident: Incident, problem: Problem) -> list[str]:
 def _find_alert_reason(incident: Incident, problem: Problem, new_errors: list[str]) -> AlertReason | None:
     """Returns why an alert is due, or None if none is."""
     if not incident.is_reported:
-        required_checks = CHECKS_TO_CONFIRM_BY_STATE.get(problem.state, CHECKS_TO_CONFIRM)
+        required_checks = STATES[problem.state].confirmations or CHECKS_TO_CONFIRM
         if incident.undelivered_text or incident.checks_present >= required_checks:
             return AlertReason.NEW
         return None
@@ -306,7 +283,8 @@ def _is_recovering(problem: Problem, previous_incidents: Mapping[str, Incident])
 def _hides(problem: Problem, incident: Incident) -> bool:
     """Returns whether a check could not have found the incident, because of this problem."""
     if problem.state is CheckState.CANNOT_CHECK:
-        return problem.subject not in STATES_BY_SOURCE or incident.state in STATES_BY_SOURCE[problem.subject]
+        hidden_states = [state for state, row in STATES.items() if problem.subject in row.sources]
+        return not hidden_states or incident.state in hidden_states  # An unknown source hides all states.
     if problem.state in BROKER_OUTAGE_STATES:
         return incident.state not in BROKER_OUTAGE_STATES
     if problem.state is CheckState.NO_DATABASE:

@@ -6,7 +6,8 @@ from msgspec import structs
 
 from postroom.base.formatting import pluralize
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
-from postroom.base.problem import BACKLOGS, Problem
+from postroom.base.problem import Problem
+from postroom.base.state_table import STATES
 from postroom.brokers.base import Broker
 
 from .listing import ListedQueue, QueueListing, add_flow_counts
@@ -14,47 +15,14 @@ from .problems import ProblemFinder, combine_by_cause, find_policy_problems
 from .queue_state import ThresholdLookup, list_checked_queues, status_without_problem
 from .service_checks import CheckResult, Measure
 
-_UNREADABLE_STATES: Final = {CheckState.NO_FIGURES, CheckState.NO_QUEUE}
-_UNSERVED_STATES: Final = {CheckState.NO_CONSUMERS, CheckState.NOT_CONSUMING, CheckState.STOPPING, CheckState.PAUSED}
-_STALLED_STATES: Final = {
-    CheckState.OLD_PAUSE,
-    CheckState.STUCK,
-    CheckState.FAILING,
-    CheckState.RETRYING,
-    CheckState.LONG_RUNNING,
-    CheckState.NEEDS_NEWER_CODE,
-    CheckState.SCHEDULE_BROKEN,
+_BLOCKING_STATES: Final = {
+    CheckState.NO_CONSUMERS,
+    CheckState.NOT_CONSUMING,
+    CheckState.STOPPING,
+    CheckState.PAUSED,
+    CheckState.NO_ANSWER,
 }
-
-STATES_BY_CHECK: Final = {
-    "consumers": {*_UNREADABLE_STATES, *_UNSERVED_STATES, CheckState.OLD_PAUSE},
-    "queues": {
-        *_UNREADABLE_STATES,
-        *_STALLED_STATES,
-        *BACKLOGS,
-        CheckState.STARTING,
-        CheckState.DEAD_LETTERS,
-        CheckState.DROPPED,
-        CheckState.SLOW,
-        CheckState.SCHEDULE_LATE,
-        CheckState.FLOWS_WAITING,
-        CheckState.OLD_KEY_PAUSE,
-        CheckState.UNUSED_LIMITS,
-    },
-    "worker": {
-        *_UNREADABLE_STATES,
-        *_UNSERVED_STATES,
-        *_STALLED_STATES,
-        CheckState.NO_ANSWER,
-        CheckState.OLD_CODE,
-        CheckState.OTHER_PROJECT,
-        CheckState.OFTEN_FAILING,
-        CheckState.MEMORY_GROWS,
-        CheckState.CUT_OFF,
-    },
-}
-"""The states that each check reports."""
-STATES_BY_CHECK_WHILE_EVENTS_WAIT: Final = {"queues": {*_UNSERVED_STATES, CheckState.NO_ANSWER}}
+"""The states that the check ``queues`` reports only while events wait."""
 
 
 def check_queues(broker: Broker, check_name: str, queues: list[str], get_thresholds: ThresholdLookup) -> CheckResult:
@@ -117,10 +85,10 @@ def _filter_by_queue(queues: list[str], problems: list[Problem]) -> list[Problem
 
 
 def _is_reported(check_name: str, problem: Problem) -> bool:
-    if problem.state in STATES_BY_CHECK[check_name]:
+    if check_name in STATES[problem.state].checks.split():
         return True
     has_events = problem.count > 0 or not problem.queue
-    return has_events and problem.state in STATES_BY_CHECK_WHILE_EVENTS_WAIT.get(check_name, ())
+    return has_events and check_name == "queues" and problem.state in _BLOCKING_STATES
 
 
 def _collect_measures(check_name: str, state: ListedQueue, thresholds: CheckThresholds) -> list[Measure]:

@@ -8,10 +8,10 @@ from msgspec import structs
 from postroom import assign_queue
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import Problem
+from postroom.base.state_table import CHECKS_TO_CONFIRM
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
 from postroom.operate.health.alert_incidents import (
-    CHECKS_TO_CONFIRM,
     CHECKS_TO_RESOLVE,
     AlertReason,
     update_incidents,
