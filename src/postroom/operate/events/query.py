@@ -53,6 +53,7 @@ class SearchResult(Struct):
         gaps: A sentence for each part that was not searched. While there is one, a missing hit proves nothing.
         timed_out: Whether more time would close a gap.
         cursor: Where the next page of attempts begins.
+        routine_gaps: Those of the ``gaps`` that nearly every search of this kind has.
     """
 
     hits: list[SearchHit] = []
@@ -61,3 +62,8 @@ class SearchResult(Struct):
     gaps: list[str] = []
     timed_out: bool = False
     cursor: str = ""
+    routine_gaps: set[str] = set()
+
+    @property
+    def unusual_gaps(self) -> list[str]:
+        return [gap for gap in self.gaps if gap not in self.routine_gaps]

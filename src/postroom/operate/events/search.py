@@ -56,7 +56,7 @@ def _add_gaps_of_text_search(run: SearchRun) -> None:
     hidden_queues = [queue for queue in run.queues if not run.query.readable(queue)]
     if hidden_queues:
         names = abbreviate_queues(hidden_queues)
-        run.add_gap(f"You may not see the payloads of {names}, so only ids and names were searched there.")
+        run.add_routine_gap(f"You may not see the payloads of {names}, so only ids and names were searched there.")
     if run.query.any_prefix or run.result.counts.total():
         return
     if EventState.READY in run.filter.places:

@@ -3,9 +3,7 @@
 from typing import Final
 
 from postroom.base.formatting import format_time, pluralize
-from postroom.brokers.base import Broker
 from postroom.core.history.attempt import Gap
-from postroom.core.history.store import store_of
 
 from .outbox import read_outboxes
 
@@ -24,17 +22,6 @@ def outbox_gaps(queue: str = "") -> list[str]:
         elif outbox.error and not outbox.make:
             gaps.append(f"Jobs may wait in the outbox of {outbox.name}, which cannot be read.")
     return gaps
-
-
-def history_gaps(
-    broker: Broker, queues: list[str] | None, since: float | None, *, knows_start: bool = False
-) -> list[str]:
-    """Returns sentences about the periods after ``since`` that the history lacks for these queues, or for any.
-    ``knows_start`` leaves out the time before the history begins."""
-    gaps = store_of(broker).gaps(queues, since or 0.0)
-    if knows_start:
-        gaps = [gap for gap in gaps if gap.kind != "before"]
-    return describe_gaps(gaps)
 
 
 def describe_gaps(gaps: list[Gap]) -> list[str]:

@@ -60,7 +60,12 @@ class HistorySearch:
         query = self._query
         published_at = time_in_id(query.event or query.parent or query.text) or 0.0
         gaps = self._store.gaps(self._queues, max(published_at, query.time_range.since))
-        self._run.result.gaps += describe_gaps([gap for gap in gaps if gap.since < query.time_range.until])
+        gaps = [gap for gap in gaps if gap.since < query.time_range.until]
+        self._run.result.gaps += describe_gaps(gaps)
+        routine_kinds = ["pending"]
+        if query.time_range.since <= 0:  # Whoever asks for a period must learn that the history lacks its start.
+            routine_kinds.append("before")
+        self._run.result.routine_gaps.update(describe_gaps([gap for gap in gaps if gap.kind in routine_kinds]))
         if self._store.skips_late_writes:
             delay = format_duration(MAX_WRITE_DELAY)
             self._run.add_gap(f"Attempts that were recorded over {delay} late, as after an outage, may be missing.")
@@ -186,7 +191,7 @@ class HistorySearch:
             gap += f" No field is named for {abbreviate_queues(unindexed_queues)}."
         if settings().keep_details is DetailLevel.NOTHING:
             gap += ' Workers with keep_details="ids" or "failures" make integer and UUID arguments searchable.'
-        self._run.add_gap(gap)
+        self._run.add_routine_gap(gap)
 
 
 def _sort_newest_first(attempts: Iterable[RecordedAttempt]) -> list[RecordedAttempt]:

@@ -72,7 +72,7 @@ class QueueSearch:
         if self._held_hits or (hides_held_events and EventState.RUNNING in self._places):
             self._search_held_events()
         if hides_held_events and Phase.PREFETCHED in self._run.filter.phases:
-            self._run.add_gap("RabbitMQ does not show prefetched jobs.")
+            self._run.add_routine_gap("RabbitMQ does not show prefetched jobs.")
 
     def _plan_scans(self) -> list[_QueueScan]:
         total_delayed = self._count_searchable_delayed()
@@ -226,7 +226,7 @@ class QueueSearch:
                     partly_reported_queues, "are shown as prefetched, and may be running or waiting"
                 )
         if not shows_events and any(self._consumer_counts.values()) and not self._run.is_listing:
-            self._run.add_gap(
+            self._run.add_routine_gap(
                 "RabbitMQ does not show the jobs that workers hold. Running ones were searched by id and name only."
             )
 

@@ -151,6 +151,10 @@ class SearchRun:
         if sentence not in self.result.gaps:
             self.result.gaps.append(sentence)
 
+    def add_routine_gap(self, sentence: str) -> None:
+        self.add_gap(sentence)
+        self.result.routine_gaps.add(sentence)
+
     def add_timeout_gap(self, sentence: str, state: str) -> None:
         """Records that the time ran out before all events in a state were read."""
         self.add_gap(sentence)

@@ -29,7 +29,7 @@ from .hits import SearchHit, event_hit, finished_hit
 from .output import OutputTail, read_output
 from .query import SearchQuery, SearchResult
 from .search import search_events
-from .search_gaps import history_gaps, outbox_gaps
+from .search_gaps import describe_gaps, outbox_gaps
 from .search_run import EventKey
 from .state_filter import HISTORY, SEARCH_STATES
 
@@ -55,6 +55,7 @@ class EventStory(Struct):
         parent: The queue and the id of the event that has published it.
         children: The events that it has published.
         gaps: A sentence for each thing that may be missing.
+        routine_gaps: Those of the ``gaps`` that nearly every event has.
         closure: The pause or the hold for which it waits.
         held: What the consumer that holds it has answered.
         output: The end of its output.
@@ -74,10 +75,15 @@ class EventStory(Struct):
     parent: EventKey = ("", "")
     children: SearchResult | None = None
     gaps: list[str] = []
+    routine_gaps: set[str] = set()
     closure: Closure | None = None
     held: HeldEventReport | None = None
     output: OutputTail = OutputTail()
     details_advice: str = ""
+
+    @property
+    def unusual_gaps(self) -> list[str]:
+        return [gap for gap in self.gaps if gap not in self.routine_gaps]
 
     @property
     def running_log(self) -> list[LogLine]:
@@ -146,6 +152,7 @@ def event_story(
     story.children = children
     if story.children.timed_out or not broker.shows_events:
         story.gaps.append("Jobs that it has enqueued may be missing from the list until they have run.")
+        story.routine_gaps.add(story.gaps[-1])
     return story
 
 
@@ -207,10 +214,14 @@ def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: li
         publish_times = [attempt.published for attempt in attempts if attempt.published]
         publish_times += [hit.published for hit in hits if hit.published]
         since = time_in_id(story.id) or min(publish_times, default=None)
-        story.gaps += history_gaps(broker, [story.queue], since, knows_start=_knows_start(facts, attempts))
+        gaps = store.gaps([story.queue], since or 0.0)
     except PostroomError as error:
         story.gaps.append(f"Its attempts could not be read from the history: {error}")
         return
+    if _knows_start(facts, attempts):
+        gaps = [gap for gap in gaps if gap.kind != "before"]
+    story.gaps += describe_gaps(gaps)
+    story.routine_gaps.update(describe_gaps([gap for gap in gaps if gap.kind == "pending"]))
     if len(attempts) == MAX_ATTEMPTS:
         story.gaps.append(f"Only the latest {MAX_ATTEMPTS} attempts are shown.")
     final_attempt = deciding(attempts)
@@ -269,7 +280,8 @@ def find_event_story(broker: Broker, queue: str, prefix: str, seconds: float) ->
 def _story_of_unknown_event(broker: Broker, event_id: str) -> EventStory:
     """Returns the story of an event that ``_resolve_prefix`` has not found, which has only gaps."""
     try:
-        return EventStory("", event_id, gaps=history_gaps(broker, None, time_in_id(event_id)) + outbox_gaps())
+        gaps = store_of(broker).gaps(None, time_in_id(event_id) or 0.0)
+        return EventStory("", event_id, gaps=describe_gaps(gaps) + outbox_gaps())
     except PostroomError as error:
         return EventStory("", event_id, gaps=[f"It may have ended, but the history could not be read: {error}"])
 
