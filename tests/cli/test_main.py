@@ -45,7 +45,7 @@ def test_help_shows_the_verbs_in_groups(capsys: pytest.CaptureFixture[str]) -> N
 def test_help_explains_a_state(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["help", "stuck"]) == 0
     explained = capsys.readouterr().out
-    assert "no worker has finished one for 180 s" in explained
+    assert "no worker has finished one for 3 minutes" in explained
     assert "](" not in explained
     assert main(["help", "[stuck]"]) == 0  # as it stands in an alert
     assert capsys.readouterr().out == explained
