@@ -49,9 +49,9 @@ def batched(numbers, size):  # Python 3.11 has none
     return iter(lambda: tuple(islice(numbers, size)), ())
 
 
-def rows(guide: str = "celery") -> list[tuple[str, str]]:
+def rows(guide: str = "reference/celery") -> list[tuple[str, str]]:
     """The other system's code and the flow's, of each row of the table."""
-    page = (ROOT / "docs" / "migrate" / f"{guide}.md").read_text("utf-8")
+    page = (ROOT / "docs" / f"{guide}.md").read_text("utf-8")
     return [(left, right.strip("`").replace("`<br>`", "\n")) for left, right in _ROW.findall(page) if "run." in right]
 
 
@@ -108,7 +108,7 @@ def chart():
     return "a chart"
 
 
-@pytest.mark.parametrize(("left", "right"), rows("others"))
+@pytest.mark.parametrize(("left", "right"), rows("migrate/others"))
 def test_a_job_runs_after_those_that_it_depends_on(left: str, right: str, postroom: Room) -> None:
     sent = []
 
