@@ -298,7 +298,7 @@ def test_a_policy_is_harmless_or_reported_before_it_does_harm(
 
 @pytest.mark.medium
 def test_the_reference_has_the_same_table() -> None:
-    section = REFERENCE.read_text("utf-8").partition("### Policies and limits")[2]
+    section = REFERENCE.read_text("utf-8").partition("## Policies and limits")[2]
     rows = re.findall(r"^\| `(.+?)` \| (.+) \| (.+) \|$", section, re.MULTILINE)
     assert {name: (when, effect.startswith("Harmless")) for name, effect, when in rows} == {
         name: (row.is_problem, row.is_harmless) for name, row in TABLE.items()
@@ -332,13 +332,13 @@ def test_a_full_queue_that_holds_up_the_delays_of_others_is_reported(
 def test_check_and_doctor_name_a_policy_or_say_that_they_cannot_see_it(host: Host, tmp_path: Path) -> None:
     host.publish()
     host.restrict({"expires": 3_600_000}, "dead$")
-    api, named = host.node.management_url, "queue mails.dead: a policy sets expires = 3600000"
+    api, named = host.node.management_url, "queue mails.dead: A policy sets expires = 3600000"
     for words in (["check"], ["check", "problems", "mails"], ["doctor"]):
         details = host.command(tmp_path, *words, management=api)[1].partition("\n")[2]
         assert details.count(named) == 1, details
-        assert "they are unknown" not in details
+        assert "The policies are unknown" not in details
     status, output = host.command(tmp_path, "doctor")
-    assert (status, "warning  policies: they are unknown" in output) == (0, True), output
+    assert (status, "warning  policies: The policies are unknown" in output) == (0, True), output
 
 
 @pytest.mark.slow
@@ -349,7 +349,7 @@ def test_a_low_delivery_limit_is_a_problem_for_an_adopted_queue(host: Host) -> N
     host.restrict({"delivery-limit": 11})
     assert host.problems() == ""
     host.restrict({"delivery-limit": 10})
-    assert "queue mails: a policy sets delivery-limit = 10: RabbitMQ deletes a job" in host.problems()
+    assert "mails has a harmful policy. A policy sets delivery-limit = 10. RabbitMQ deletes a job" in host.problems()
 
 
 @pytest.mark.medium
@@ -361,7 +361,7 @@ def test_a_negative_delivery_limit_is_no_limit(host: Host) -> None:
     host.publish(queue="adopted")
     host.bury(1)
     host.restrict({"delivery-limit": -1})
-    assert "a policy sets" not in host.warnings()
+    assert "A policy sets" not in host.warnings()
     host.node.add_user(host.name, "secret")
     host.node.set_permissions(host.name, host.name, "^$", "^$", ".*")
     url, api = host.url.replace("guest:guest", f"{host.name}:secret"), host.node.management_url
@@ -485,7 +485,7 @@ def test_expired_delay_queues_are_reported_without_the_management_api(host: Host
     eventually(lambda: delays.rung(3) not in host.names(), host.names)
     (problem,) = host.broker.hazards()
     assert problem.state is CheckState.HARMFUL_POLICY
-    assert "the delay queue postroom.delay.03 was deleted" in problem.what
+    assert "The delay queue postroom.delay.03 was deleted" in problem.what
     host.restrict({"expires": 500}, "^nothing")
     host.broker.declare("mails")
     assert host.broker.hazards() == []
