@@ -127,17 +127,23 @@ class Night:
 
     def faults(self, short: bool) -> list[Fault]:
         quick = [
-            Fault("slow database", ("queues", "--burst", "1,3"), "to clear", 20, self.slow_database()),
-            Fault("worker stopped", ("consumers",), "no worker serves it", 10, self.stopped()),
+            Fault("slow database", ("queues", "--burst", "1,3"), " behind.", 20, self.slow_database()),
+            Fault("worker stopped", ("consumers",), "No worker is running", 10, self.stopped()),
             Fault("poison flood", ("queues",), "dead letters", 10, self.poison()),
-            Fault("paused and forgotten", ("consumers",), "it is paused", 10, self.paused()),
+            Fault("paused and forgotten", ("consumers",), "paused", 10, self.paused()),
         ]
         if short:
             return quick
         return [
             *quick,
-            Fault("no relay", ("outbox", "--warning", "2"), "above 2 s, and no relay runs", 40, self.nobody_relays()),
-            Fault("worker stuck", ("queues", "--stuck", "3"), "no progress for", 20, self.stuck()),
+            Fault(
+                "no relay",
+                ("outbox", "--warning", "2"),
+                "is 2 seconds. No relay is running",
+                40,
+                self.nobody_relays(),
+            ),
+            Fault("worker stuck", ("queues", "--stuck", "3"), "No job has finished for", 20, self.stuck()),
             Fault("broker down", ("consumers",), "cannot connect", 15, self.down()),
             *self.own_faults(),
         ]

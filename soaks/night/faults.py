@@ -60,7 +60,7 @@ def failing_share(shop: Shop) -> Iterator[Expected]:
 def more_events(shop: Shop) -> Iterator[Expected]:
     """Customers upload three times as many pictures as the worker can resize."""
     with shop.condition("uploads surge"):
-        yield Expected("thumbnails", "backlog", "more jobs", wrong="slower")
+        yield Expected("thumbnails", "backlog", "More jobs|Too many jobs", wrong="slower")
     shop.broker.purge("thumbnails")
 
 
@@ -68,14 +68,14 @@ def more_events(shop: Shop) -> Iterator[Expected]:
 def slower_events(shop: Shop) -> Iterator[Expected]:
     """The tax service takes two seconds for each invoice."""
     with shop.condition("tax service is slow"):
-        yield Expected("invoices", "backlog", "slower", wrong="more jobs")
+        yield Expected("invoices", "backlog", "slower", wrong="More jobs|Too many jobs")
 
 
 @fault
 def flooding_key(shop: Shop) -> Iterator[Expected]:
     """One customer asks for 1,500 exports."""
     shop.python(_EXPORTS)
-    yield Expected("exports", "backlog", "one key")
+    yield Expected("exports", "backlog", "is flooding the queue|waiting, and may")
     shop.broker.purge("exports")
 
 
@@ -83,7 +83,7 @@ def flooding_key(shop: Shop) -> Iterator[Expected]:
 def late_schedule(shop: Shop) -> Iterator[Expected]:
     """The periodic stock count hangs, because the warehouse does not answer."""
     with shop.condition("warehouse hangs"):
-        yield Expected("stock", "schedule-late", "late, because its function is busy or hangs")
+        yield Expected("stock", "schedule-late", "late. An earlier job is still running")
 
 
 @fault
@@ -131,7 +131,7 @@ def full_disk(shop: Shop) -> Iterator[Expected]:
 def open_atomic(shop: Shop) -> Iterator[Expected]:
     """Somebody has opened ``atomic()`` in Django's shell, created an order, and gone home."""
     shop.start("shell", "-m", "django", "shell", "-c", _ATOMIC, PGAPPNAME="shop-shell")
-    yield Expected("database session", "open-transaction", "not delivered.*shop-shell.*last query")
+    yield Expected("database session", "open-transaction", "not delivered.*shop-shell.*Last query")
     shop.stop("shell")
 
 
@@ -223,7 +223,9 @@ def flooding_job(shop: Shop) -> Iterator[Expected]:
     """A price change enqueues 1,800 calls of notify_of_price, which delay the other job of their queue."""
     shop.python(_PRICES)
     common = {"name": "notify_of_price"}
-    yield Expected("notices", "backlog", "notify_of_price", "slower|fewer", common=common, restart="jobs")
+    yield Expected(
+        "notices", "backlog", "notify_of_price", r"slower|workers? instead of", common=common, restart="jobs"
+    )
     shop.broker.purge("notices")
 
 

@@ -1,16 +1,20 @@
+from urllib.parse import urlsplit
+
 import pytest
+from django.urls.resolvers import RoutePattern, URLResolver
 
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
-from postroom.base.state_table import STATES
-from postroom.cli.explain import paragraph
+from postroom.base.state_table import QUEUE, STATES
+from postroom.django.dashboard.urls import urlpatterns
 
 
 @pytest.mark.parametrize("state", CheckState)
-def test_every_state_has_a_row_and_an_explanation(state: CheckState) -> None:
+def test_every_state_has_a_row_whose_page_exists(state: CheckState) -> None:
     assert STATES[state].summary
     assert set(STATES[state].checks.split()) <= {"consumers", "queues", "worker"}
-    assert paragraph(state.value)
+    page = STATES[state].page or QUEUE
+    assert URLResolver(RoutePattern(""), urlpatterns).resolve(urlsplit(page.path("mail")).path)
 
 
 @pytest.mark.parametrize(

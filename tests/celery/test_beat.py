@@ -143,7 +143,9 @@ def test_an_entry_that_nobody_can_run_is_a_problem(site: Site) -> None:
     app.conf.beat_schedule = {{"nightly": {{"task": "tasks.tick", "schedule": "every night"}}}}
     """)
     site.client("tick.delay('first')")  # creates the broker's file, without which doctor checks less
-    assert "schedule celery-beat.nightly: it ('every night') cannot enqueue its jobs" in site.command("doctor")
+    assert "schedule celery-beat.nightly: The schedule ('every night') cannot enqueue its jobs" in site.command(
+        "doctor"
+    )
 
 
 @pytest.mark.medium

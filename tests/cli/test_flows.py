@@ -55,7 +55,7 @@ def test_a_queue_with_flows_that_wait_does_not_look_empty(capsys: pytest.Capture
     assert printed(capsys, "queues", "shop").rstrip().endswith("3 WAITING FLOWS")
     assert json.loads(printed(capsys, "queues", "--json"))["queues"][0]["waiting_flows"] == 3
     main(["check", "queues", "shop"])
-    assert "; 3 waiting flows [" in capsys.readouterr().out
+    assert ". 3 flows are waiting. [" in capsys.readouterr().out
 
 
 @pytest.fixture

@@ -162,11 +162,11 @@ def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str
     """Nobody publishes again, and no relay runs."""
     shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **BROKER_DOWN)
     manage = str(PROJECT / "manage.py")
-    assert "outbox default: 3 jobs waiting" in (doctor := shop.python(manage, "postroom", "doctor").stdout)
+    assert "outbox default: 3 jobs are waiting" in (doctor := shop.python(manage, "postroom", "doctor").stdout)
     assert "to fix it: manage.py postroom worker: workers empty it" in doctor
     assert "relay" not in doctor
     checked = shop.python(manage, "postroom", "check", "outbox").stdout
-    assert "OK: invites: 3 jobs in the outbox of default" in checked
+    assert "OK: invites: 3 jobs are waiting in the outbox of default" in checked
     assert "no relay" not in checked
     with shop.running(sys.executable, manage, "process_queue", "--queue", "visits", *flags, cwd=shop.data):
         eventually(lambda: shop.in_outbox() == 0)

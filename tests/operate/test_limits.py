@@ -71,7 +71,7 @@ def test_a_low_rate_is_not_a_stall(simulated, queue, key, setting):
     simulated.consumer("--queue", queue, app=APP)
     time.sleep(400)
     (problem,) = problems(queue).values()
-    assert "a start every 10 min" in problem.what
+    assert "start one job every 10 minutes" in problem.what
     assert list_queues(broker(), [queue], []).queues[0].time_to_clear == pytest.approx(6000)
 
 

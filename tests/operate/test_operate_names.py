@@ -60,7 +60,7 @@ def test_a_name_follows_its_event(stage: Stage) -> None:
 
     (dead,) = [each for each in ProblemFinder(stage.broker).find() if each.state is CheckState.DEAD_LETTERS]
     assert "4 dead letters" in dead.what
-    assert "(2 of shop.mail, 1 of shop.export)" in dead.what
+    assert "By job: 2 of shop.mail, 1 of shop.export." in dead.what
 
     groups = [json.loads(line) for line in command(stage, "dead", "--json").splitlines()]
     assert {each["latest"]["name"]: each["count"] for each in groups} == {"shop.mail": 2, "shop.export": 1, "": 1}

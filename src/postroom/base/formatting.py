@@ -40,6 +40,12 @@ def pluralize(number: int, noun: str = "job") -> str:
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
+def count_with_verb(number: int, noun: str = "job") -> str:
+    """Returns the beginning of a sentence: ``1 job is``, ``1,204 jobs are``."""
+    verb = "is" if number == 1 else "are"
+    return f"{pluralize(number, noun)} {verb}"
+
+
 def format_names(names: Sequence[str], limit: int = NAMES_SHOWN) -> str:
     """Returns the first few names, and how many are left out: ``a, b, c and 297 more``."""
     text = ", ".join(names[:limit])
@@ -85,6 +91,8 @@ def describe_duration(seconds: float) -> str:
     ``format_duration``."""
     if seconds < 1:
         return format_duration(seconds)
+    if seconds < 9.95 and round(seconds, 1) % 1:
+        return f"{seconds:.1f} seconds"
     for unit, unit_seconds in (("day", 86400), ("hour", 3600), ("minute", 60)):
         if round(seconds) >= 2 * unit_seconds or round(seconds) == unit_seconds:
             return pluralize(round(seconds / unit_seconds), unit)

@@ -8,6 +8,7 @@ from msgspec import Struct, field, structs
 
 from .formatting import first_line, truncate
 from .policy.checks import CheckState, Level
+from .policy.error_groups import without_bury_prefix
 from .policy.failures import MAX_ERRORS
 from .state_table import QUEUE, STATES
 
@@ -27,7 +28,8 @@ class Problem(Struct, frozen=True):
     subject: str
     """The name of a queue, or words such as ``outbox of default``. It stays the same while the problem lasts."""
     what: str
-    """One sentence with the cause, without a full stop. It contains nothing from payloads."""
+    """Short sentences that say what is wrong, why, and what to do. The first is a headline that stands alone. They
+    contain nothing from payloads."""
     remedy: str = field(default="", name="next")
     """The command that shows more or solves the problem. A consumer of release 0.3 reads it as ``next``."""
     queue: str = ""
@@ -39,7 +41,7 @@ class Problem(Struct, frozen=True):
     since: float | None = None
     """When the problem began, in seconds since the epoch, if that is known."""
     private: str = ""
-    """A further sentence with values from payloads, only for those who may see payloads."""
+    """``what`` with the name of a key, if one is the cause. It is only for those who may see payloads."""
     errors: tuple[str, ...] = ()
     """Up to 20 different errors, written like ``error``, the most frequent first."""
     quiet: float = 0.0
@@ -69,15 +71,34 @@ class Problem(Struct, frozen=True):
             page = QUEUE
         return page.path(self.queue).partition("#")[0]
 
+    def description(self, private: bool = False) -> str:
+        """Returns ``what``. With ``private``, it includes the values from payloads."""
+        if private and self.private:
+            return self.private
+        return self.what
+
     def sentence(self, private: bool = False) -> str:
-        """Returns ``what`` with the error. With ``private``, it includes the values from payloads."""
-        clauses = [self.what]
-        if private:
-            clauses.append(self.private)
-        if self.error:
-            label = "most frequent error" if len(self.errors) > 1 else "error"
-            clauses.append(f"{label}: {self.error}")
-        return "; ".join(clause for clause in clauses if clause)
+        """Returns the description, followed by the error."""
+        if not self.error:
+            return self.description(private)
+        label = "Most frequent error" if len(self.errors) > 1 else "Error"
+        return f"{self.description(private)} {label}: {without_bury_prefix(self.error)}"
+
+    def followed_by(self, sentence: str) -> "Problem":
+        """Returns a copy whose description ends with a further sentence."""
+        private = self.private and f"{self.private} {sentence}"
+        return structs.replace(self, what=f"{self.what} {sentence}", private=private)
+
+
+def with_cause(sentences: str, cause: str) -> str:
+    """Returns a description that ends with a text from elsewhere, such as the message of an exception."""
+    return f"{sentences} Cause: {cause.rstrip('.')}."
+
+
+def broker_problem(cause: str, subject: str = "broker") -> Problem:
+    """Returns the problem of a broker that has raised an error."""
+    description = with_cause("The broker cannot be used.", cause)
+    return Problem(Level.CRITICAL, CheckState.NO_BROKER, subject, description, "postroom doctor")
 
 
 def with_errors(problem: Problem, errors: Mapping[str, int]) -> Problem:

@@ -46,7 +46,7 @@ class StateRow(Struct, frozen=True):
     """The definition of one state.
 
     Attributes:
-        summary: What Prometheus's alert says about the problem's subject.
+        summary: The sentence with which Prometheus's alert describes the problem.
         page: The page that shows more, unless only the server can.
         checks: The checks of queues that report the state, separated by spaces. ``problems`` reports all states.
         sources: What must be readable to find the state, named as in the subject of ``cannot-check``.
@@ -62,78 +62,82 @@ class StateRow(Struct, frozen=True):
 
 
 STATES: Final = {
-    CheckState.FINE: StateRow("nothing is wrong"),
-    CheckState.STARTING: StateRow("its workers are starting", RUNNING, checks="queues", confirmations=None),
+    CheckState.FINE: StateRow("Nothing is wrong."),
+    CheckState.STARTING: StateRow("The workers are starting.", RUNNING, checks="queues", confirmations=None),
     CheckState.STOPPING: StateRow(
-        "its only worker is stopping", QUEUE_WORKERS, checks="consumers worker", confirmations=None
+        "The queue's only worker is stopping.", QUEUE_WORKERS, checks="consumers worker", confirmations=None
     ),
-    CheckState.LONG_RUNNING: StateRow("a job runs for too long", RUNNING, checks="queues worker", confirmations=None),
-    CheckState.SLOW: StateRow("its jobs have become slower", RUNNING, checks="queues", sources=("metrics",)),
-    CheckState.PAUSED: StateRow("it is paused", AUDIT, checks="consumers worker", confirmations=None),
-    CheckState.DEAD_LETTERS: StateRow("there are dead letters", DEAD, checks="queues", confirmations=1),
-    CheckState.BACKLOG_BURST: StateRow("many jobs came at once, and will take too long", WAITING, checks="queues"),
-    CheckState.BACKLOG_STEADY: StateRow("more jobs arrive than are finished", WAITING, checks="queues"),
-    CheckState.STUCK: StateRow("jobs wait, and none is finished", RUNNING, checks="queues worker"),
+    CheckState.LONG_RUNNING: StateRow(
+        "A job has been running for too long.", RUNNING, checks="queues worker", confirmations=None
+    ),
+    CheckState.SLOW: StateRow("Jobs have become much slower.", RUNNING, checks="queues", sources=("metrics",)),
+    CheckState.PAUSED: StateRow("The queue is paused.", AUDIT, checks="consumers worker", confirmations=None),
+    CheckState.DEAD_LETTERS: StateRow("Jobs have failed permanently.", DEAD, checks="queues", confirmations=1),
+    CheckState.BACKLOG_BURST: StateRow("The queue is behind after a burst of jobs.", WAITING, checks="queues"),
+    CheckState.BACKLOG_STEADY: StateRow("The queue has been behind for some time.", WAITING, checks="queues"),
+    CheckState.STUCK: StateRow("Jobs are waiting, but none finishes.", RUNNING, checks="queues worker"),
     CheckState.FAILING: StateRow(
-        "every job fails, or every job of one key", FAILURES, checks="queues worker", sources=("metrics",)
+        "Every job is failing, or every job of one key.", FAILURES, checks="queues worker", sources=("metrics",)
     ),
     CheckState.NEEDS_NEWER_CODE: StateRow(
-        "jobs wait for newer code than its workers have", QUEUE_WORKERS, checks="queues worker", confirmations=None
+        "Jobs do not match the workers' code.", QUEUE_WORKERS, checks="queues worker", confirmations=None
     ),
-    CheckState.OLD_CODE: StateRow("a deploy has left workers on the old code", WORKERS, checks="worker"),
-    CheckState.NO_CONSUMERS: StateRow("no worker serves it", WORKERS, checks="consumers worker"),
-    CheckState.NO_QUEUE: StateRow("it does not exist in the broker", QUEUE_WORKERS, checks="consumers queues worker"),
+    CheckState.OLD_CODE: StateRow("Workers still run the old code after a deploy.", WORKERS, checks="worker"),
+    CheckState.NO_CONSUMERS: StateRow("No worker is running for the queue.", WORKERS, checks="consumers worker"),
+    CheckState.NO_QUEUE: StateRow(
+        "The queue does not exist in the broker.", QUEUE_WORKERS, checks="consumers queues worker"
+    ),
     CheckState.NOT_CONSUMING: StateRow(
-        "a worker is connected, but does not run jobs", QUEUE_WORKERS, checks="consumers worker"
+        "A worker is connected, but cannot run jobs.", QUEUE_WORKERS, checks="consumers worker"
     ),
-    CheckState.OTHER_PROJECT: StateRow("another project's workers serve it too", QUEUE_WORKERS, checks="worker"),
-    CheckState.NO_ANSWER: StateRow("a worker does not answer", QUEUE_WORKERS, checks="worker"),
-    CheckState.NO_FIGURES: StateRow("the broker has no numbers for it", checks="consumers queues worker"),
-    CheckState.NO_BROKER: StateRow("the broker is unreachable"),
-    CheckState.OUTBOX_LATE: StateRow("jobs wait in the outbox", sources=("outbox",)),
-    CheckState.NO_RELAY: StateRow("no relay runs", sources=("outbox",)),
-    CheckState.NO_DATABASE: StateRow("the database cannot be reached", sources=("outbox",)),
-    CheckState.NO_TABLES: StateRow("Postroom's tables are missing", sources=("outbox",)),
-    CheckState.NO_LIVE_SERVER: StateRow("the live server does not answer"),
-    CheckState.CANNOT_CHECK: StateRow("it cannot be checked"),
-    CheckState.OLD_FILE: StateRow("the result of the check is outdated"),
-    CheckState.UNDELIVERED_ALERT: StateRow("the webhook or the mail server does not accept them"),
+    CheckState.OTHER_PROJECT: StateRow("Another project's workers use the queue.", QUEUE_WORKERS, checks="worker"),
+    CheckState.NO_ANSWER: StateRow("A worker is not responding.", QUEUE_WORKERS, checks="worker"),
+    CheckState.NO_FIGURES: StateRow("The broker has no statistics for the queue.", checks="consumers queues worker"),
+    CheckState.NO_BROKER: StateRow("The broker is unreachable."),
+    CheckState.OUTBOX_LATE: StateRow("Jobs are late to leave the outbox.", sources=("outbox",)),
+    CheckState.NO_RELAY: StateRow("No relay is running.", sources=("outbox",)),
+    CheckState.NO_DATABASE: StateRow("The database is unreachable.", sources=("outbox",)),
+    CheckState.NO_TABLES: StateRow("Postroom's tables are missing.", sources=("outbox",)),
+    CheckState.NO_LIVE_SERVER: StateRow("The live server is not responding."),
+    CheckState.CANNOT_CHECK: StateRow("A check has failed, so problems may be missing."),
+    CheckState.OLD_FILE: StateRow("The check's result is outdated."),
+    CheckState.UNDELIVERED_ALERT: StateRow("An alert was not delivered."),
     CheckState.OFTEN_FAILING: StateRow(
-        "a high share of its attempts fails", FAILURES, checks="worker", sources=("metrics",), confirmations=2
+        "Many attempts are failing.", FAILURES, checks="worker", sources=("metrics",), confirmations=2
     ),
-    CheckState.RETRYING: StateRow("a job only ever raises Retry", DELAYED, checks="queues worker", confirmations=2),
-    CheckState.DROPPED: StateRow("its jobs expire before they run", DROPPED, checks="queues", sources=("metrics",)),
+    CheckState.RETRYING: StateRow(
+        "A job keeps retrying without success.", DELAYED, checks="queues worker", confirmations=2
+    ),
+    CheckState.DROPPED: StateRow("Jobs expire before they run.", DROPPED, checks="queues", sources=("metrics",)),
     CheckState.OLD_PAUSE: StateRow(
-        "it has been paused for a long time",
+        "The queue has been paused for a long time.",
         AUDIT,
         checks="consumers queues worker",
         sources=("audit log",),
         confirmations=2,
     ),
     CheckState.OLD_KEY_PAUSE: StateRow(
-        "a key has been paused for a long time", LIMITS, checks="queues", sources=("limits",), confirmations=2
+        "A key has been paused for a long time.", LIMITS, checks="queues", sources=("limits",), confirmations=2
     ),
     CheckState.UNUSED_LIMITS: StateRow(
-        "limits that were set at run time have no effect", LIMITS, checks="queues", sources=("limits",)
+        "Limits set at run time have no effect.", LIMITS, checks="queues", sources=("limits",)
     ),
     CheckState.SCHEDULE_LATE: StateRow(
-        "the schedule is late", SCHEDULES, checks="queues", sources=("schedules",), confirmations=2
+        "The schedule is late.", SCHEDULES, checks="queues", sources=("schedules",), confirmations=2
     ),
     CheckState.SCHEDULE_BROKEN: StateRow(
-        "the schedule cannot enqueue its jobs", SCHEDULES, checks="queues worker", sources=("metrics", "schedules")
+        "The schedule is broken.", SCHEDULES, checks="queues worker", sources=("metrics", "schedules")
     ),
     CheckState.FLOWS_WAITING: StateRow(
-        "flows wait far longer than usual", FLOWS, checks="queues", sources=("flows",), confirmations=2
+        "Flows are waiting far longer than usual.", FLOWS, checks="queues", sources=("flows",), confirmations=2
     ),
-    CheckState.MEMORY_GROWS: StateRow(
-        "the memory of an executor keeps growing", WORKERS, checks="worker", confirmations=2
-    ),
+    CheckState.MEMORY_GROWS: StateRow("A worker's memory keeps growing.", WORKERS, checks="worker", confirmations=2),
     CheckState.CUT_OFF: StateRow(
-        "shutdowns keep cutting off a job", INTERRUPTED, checks="worker", sources=("metrics",)
+        "Deploys keep interrupting a job.", INTERRUPTED, checks="worker", sources=("metrics",)
     ),
-    CheckState.DISK_FULL: StateRow("the disk is nearly full"),
-    CheckState.OPEN_TRANSACTION: StateRow("a transaction has been left open", confirmations=2),
-    CheckState.NO_WRITES: StateRow("the broker refuses writes"),
-    CheckState.HARMFUL_POLICY: StateRow("a policy or limit of RabbitMQ endangers jobs"),
-    CheckState.DELAYS_BLOCKED: StateRow("delayed jobs and retries are held up", sources=("delay queues",)),
+    CheckState.DISK_FULL: StateRow("The disk is nearly full."),
+    CheckState.OPEN_TRANSACTION: StateRow("A transaction has been left open.", confirmations=2),
+    CheckState.NO_WRITES: StateRow("The broker refuses writes."),
+    CheckState.HARMFUL_POLICY: StateRow("A RabbitMQ policy or limit puts jobs at risk."),
+    CheckState.DELAYS_BLOCKED: StateRow("Delayed jobs and retries are held up.", sources=("delay queues",)),
 }

@@ -30,9 +30,9 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import format_duration, pluralize
+from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.checks import SEVERITY, CheckState, CheckThresholds, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, broker_problem, with_cause
 from postroom.base.text.printable import safe, show
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import new_broker, settings
@@ -139,7 +139,7 @@ def run(args: Any) -> int:
         try:
             _write_cron_file(Path(args.cron), outcome.level, head)
         except OSError as error:
-            reason = f"the state cannot be written to {args.cron}: {error}"
+            reason = with_cause(f"The result cannot be written to {args.cron}.", str(error))
             outcome = CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", reason)], [])
             head, *details = _format_result(args.what, outcome)
     show("\n".join([head, *details]))
@@ -150,21 +150,16 @@ def _run_check(args: Any) -> CheckResult:
     """Runs the chosen check. If it raises PostroomError, the result has that error as its only problem."""
     service_checks = {"outbox": _check_outbox, "live": _check_live_servers}
     check = service_checks.get(args.what, _check_queues)
-    level = Level.UNKNOWN
-    state = CheckState.CANNOT_CHECK
     try:
         return check(args)
-    except BrokerError as error:
-        reason = str(error)
-        if advice := _explain_forbidden_file():
-            reason = advice
-        else:
-            level = Level.CRITICAL
-            state = CheckState.NO_BROKER
     except PostroomError as error:
-        reason = str(error)
-    subject = args.what if args.what in service_checks else _subject(args.names)
-    return CheckResult([Problem(level, state, subject, reason, "postroom doctor")], [])
+        subject = args.what if args.what in service_checks else _subject(args.names)
+        description = with_cause("The check cannot run.", str(error))
+        if isinstance(error, BrokerError):
+            description = _explain_forbidden_file()
+        if not description:
+            return CheckResult([broker_problem(str(error), subject)], [])
+    return CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, subject, description, "postroom doctor")], [])
 
 
 def _subject(queues: list[str]) -> str:
@@ -212,27 +207,27 @@ def _check_live_servers(args: Any) -> CheckResult:
     if current.app is not None and not addresses:
         load_application(current.app)
         if settings().live_secret is None:
-            message = "not used, as there is no setting live_secret"
+            message = "Live events are not used, because the setting live_secret is missing."
             return CheckResult([Problem(Level.OK, CheckState.FINE, "live events", message)], [], "not used")
     return check_live_servers(addresses or [("127.0.0.1", settings().live_port)])
 
 
-def _explain_forbidden_file() -> str | None:
-    """Returns advice if this user has no permission to use the SQLite file, and otherwise None."""
+def _explain_forbidden_file() -> str:
+    """Returns advice if this user has no permission to use the SQLite file, and otherwise an empty string."""
     from postroom.brokers.sqlite.faults import usable
 
     file = new_broker(settings().broker).file
     if file is None or usable(str(file)):
-        return None
+        return ""
     try:
         file.stat()
     except FileNotFoundError:
-        return None
+        return ""
     except OSError:
         pass  # this user may not enter its folder
     return (
-        f"this user may not use {file}: run the check as the workers' user (sudo -u USER), or let cron run it and "
-        "read the result with --cron-read (postroom deploy cron, postroom deploy nagios)"
+        f"This user may not use {file}. Run the check as the workers' user (sudo -u USER). Or let cron run it, and "
+        "read the result with --cron-read (see postroom deploy cron and postroom deploy nagios)."
     )
 
 
@@ -296,11 +291,11 @@ def _read_cron_file(path: str, check_name: str, max_age: float) -> tuple[int, st
         level = Level(int(status))
     except (OSError, ValueError) as error:
         return _report_unusable_file(
-            check_name, f"{path} cannot be read ({error}): install what `postroom deploy cron` prints"
+            check_name, with_cause(f"{path} cannot be read. Install what `postroom deploy cron` prints.", str(error))
         )
     if age > max_age:
         return _report_unusable_file(
-            check_name, f"{path} was written {format_duration(age)} ago, so the current state is unknown"
+            check_name, f"The current state is unknown. {path} was last written {describe_duration(age)} ago."
         )
     return level.value, _restore_performance_data(text)
 
@@ -328,5 +323,5 @@ def _parse_thresholds(text: str) -> tuple[float, float]:
 def _count(text: str) -> int:
     number = int(text)
     if number < 0:
-        raise argparse.ArgumentTypeError("give a whole number, 0 or more")
+        raise argparse.ArgumentTypeError("give an integer, 0 or more")
     return number

@@ -132,11 +132,11 @@ def _print_queues(broker: Broker, cost_reader: CostReader, args: Any) -> int:
         _print_table(broker, listing, costs, with_outbox=bool(outboxes))
         if args.sort:
             since = format_time(period.get_start(), zone=True)
-            show(f"the costs are those of the last {period.label}, since {since}; workers report them once a minute")
+            show(f"The costs cover the last {period.label}, since {since}. Workers report them once a minute.")
         for queue, count in overdue_counts.items():
             show(f"{safe(queue)}: {describe_overdue(count)}")
     else:
-        show("no queues: none is declared and the broker has none")
+        show("There are no queues. The application declares none, and the broker has none.")
     for error in (listing.report_error, *(outbox.error for outbox in outboxes)):
         if error:
             show(f"postroom: {first_line(error)}", file=sys.stderr)

@@ -12,7 +12,7 @@ from postroom.core.queues.groups import declared_groups, expand_groups
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
-OVERDUE_REMEDY = "postroom worker runs them; postroom cancel deletes one"
+OVERDUE_REMEDY = "postroom worker to run them, or postroom cancel to delete one"
 
 
 def known_queues(broker: Broker) -> list[str]:
@@ -85,5 +85,5 @@ def require_queue(broker: Broker, queue: str) -> None:
 
 
 def describe_overdue(count: int) -> str:
-    """Returns a sentence about events that came due while their queue did not exist."""
-    return f"{pluralize(count, 'job')} came due while it did not exist, and wait for it and its worker"
+    """Returns sentences about events that came due while their queue did not exist."""
+    return f"{pluralize(count, 'job')} came due while the queue did not exist. Start its worker, or cancel them."

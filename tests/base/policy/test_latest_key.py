@@ -7,7 +7,8 @@ from msgspec import structs
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level, QueueObservation, judge
 from postroom.base.policy.culprits import LATELY, find_failing_key
 from postroom.base.policy.failures import FailureReport, FailureTracker
-from postroom.operate.health.check_texts import describe_failing_key
+from postroom.base.problem import Problem
+from postroom.operate.health.check_texts import with_failing_key
 
 
 def report_of_failures(key: str, *, other_key: str = "ada", now: float = 10.0) -> FailureReport:
@@ -71,4 +72,5 @@ def test_one_failing_key_hides_nothing_critical() -> None:
 def test_a_secret_key_is_not_named() -> None:
     failing_key = find_failing_key([report_of_failures(f"secret:{'0' * 8}:{'1' * 32}")])
     assert failing_key is not None
-    assert describe_failing_key(failing_key) == ""
+    problem = Problem(Level.WARNING, CheckState.FAILING, "q", "One key has only failing jobs.", queue="q")
+    assert with_failing_key(problem, failing_key).private == ""

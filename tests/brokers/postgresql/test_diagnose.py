@@ -43,9 +43,9 @@ def test_doctor_warns_of_long_open_transactions(
             each.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             each.execute("SELECT FROM postroom.events")
         text = hazards(broker)
-        for each, since in ((first, "0 minutes"), (second, "long")):
+        for each, since in ((first, r"[\d.]+ (ms|seconds?)"), (second, "a long time")):
             who = f"{each.info.backend_pid} of {each.info.user}"
-            assert f"WARNING the session {who} has kept a transaction open for {since}: " in text
+            assert re.search(rf"WARNING Session {who} has kept a transaction open for {since}\. ", text)
             assert f"SELECT pg_terminate_backend({each.info.backend_pid})" in text
 
 
@@ -64,9 +64,9 @@ def test_doctor_warns_of_an_idle_transaction_only_if_it_has_written(
         )
         text = hazards(broker)
         forgotten.rollback()
-    assert "the jobs that it has enqueued are not delivered" in text
-    assert "application shop; idle in transaction for 0 minutes" in text
-    assert "last query: ? INSERT INTO postroom.events (lane, published, body) VALUES (?, ?, ?))" in text
+    assert "Jobs that it has enqueued are not delivered" in text
+    assert re.search(r"Its application is shop. It has been idle for [\d.]+ (ms|seconds?)\.", text)
+    assert "Last query: ? INSERT INTO postroom.events (lane, published, body) VALUES (?, ?, ?);" in text
 
 
 @pytest.mark.medium
@@ -94,7 +94,7 @@ def test_a_database_that_refuses_writes(site: PostgreSQL, broker: Broker, queue:
         site.database,
     )
     try:
-        assert "CRITICAL it refuses writes, so jobs cannot be enqueued: the disk of " in hazards(broker)
+        assert "CRITICAL The broker refuses writes. Jobs cannot be enqueued. Cause: the disk of " in hazards(broker)
     finally:
         site.server.execute("DROP FUNCTION postroom.no_room CASCADE", site.database)
 

@@ -169,7 +169,7 @@ def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_
     def findings() -> str:
         return command(node, tmp_path, "doctor", management=node.management_url).stdout
 
-    eventually(lambda: "a policy sets message-ttl = 600000" in findings())
+    eventually(lambda: "A policy sets message-ttl = 600000" in findings())
     assert "warning  queue hidden.dead: it is declared differently: its x-somebody-elses is 1, not none" in findings()
     assert "queue hidden: it is declared differently" not in findings()
     node.clear_policy("hidden")
@@ -201,12 +201,12 @@ def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker:
         node.clear_policy(name)
     if rabbit_version(node) >= (4, 3):
         node.clear_policy("ledger.16.4")
-    assert "queue ledger.16.3: a policy sets delivery-limit = 5" in output
-    assert "queue postroom.delay.03: a policy sets dead-letter-routing-key = elsewhere: delayed jobs" in output
+    assert "queue ledger.16.3: A policy sets delivery-limit = 5" in output
+    assert "queue postroom.delay.03: A policy sets dead-letter-routing-key = elsewhere. Delayed jobs" in output
     assert "exchange postroom: the policy 'postroom' applies to it: with an alternate-exchange" in output
     assert "queue ledger.dead: a policy" not in output
     if rabbit_version(node) >= (4, 3):
-        assert "queue ledger.16.4: a policy sets delayed-retry-type = all" in output
+        assert "queue ledger.16.4: A policy sets delayed-retry-type = all" in output
         assert "order_by does not hold" in output
 
 

@@ -111,7 +111,7 @@ class TestMissingQueues:
             for each in check_queues(broker, "queues", [], declared_thresholds()).statuses
             if each.subject == "old"
         ]
-        assert status.what == "40 jobs came due while it did not exist, and wait for it and its worker"
+        assert status.what == "40 jobs came due while the queue did not exist. Start its worker, or cancel them."
         Queue("good")
         require_queue(broker, "old")  # so that commands accept its name, although the application does not declare it
         with pytest.raises(UnknownQueue):

@@ -8,6 +8,7 @@ from itertools import combinations
 
 import pytest
 
+from postroom.base.formatting import describe_duration
 from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.base.wire import headers as h
 from postroom.operate.health.listing import list_queues
@@ -45,7 +46,8 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, keys: 
     assert state.time_to_clear == minutes * 60
     (problem,) = ProblemFinder(stage.broker).find_in_queues(listing)
     assert problem.state is CheckState.BACKLOG_BURST
-    assert f"{100 - keys} jobs waiting need about {minutes * 60:,} s to clear" in problem.what
+    assert problem.what.startswith(f"The queue is {describe_duration(minutes * 60)} behind.")
+    assert f" {100 - keys} jobs are waiting." in problem.what
     (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: CheckThresholds()).statuses
     assert (status.level, status.state) == (problem.level, problem.state)
 

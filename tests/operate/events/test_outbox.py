@@ -37,16 +37,17 @@ def sees(project: Project, *words: str) -> Result:
 def test_the_check_notices_when_a_relay_starts_and_stops(shop: Shop) -> None:
     result = sees(shop)
     assert result.status == 1
-    assert "nothing waits, but no relay runs" in result.out
+    assert re.search("No relay is running.* The outbox is empty now", result.out)
     assert "[no-relay]; next: postroom worker" in result.out
 
     shop.commit(shop.invites, [45, 3])
     shop.commit(shop.idle, [2])
     result = sees(shop)
     assert result.status == 2
-    expected_text = rf"{shop.invites}: 2 jobs in the outbox of shop:connect, the oldest for \d\d s, above 30 s"
+    expected_text = rf"{shop.invites}: 2 jobs are waiting in the outbox of shop:connect. The oldest has waited for "
+    expected_text += r"\d\d seconds. The threshold is 30 seconds"
     assert re.search(expected_text, result.out)
-    assert "and no relay runs [no-relay]; next: postroom worker" in result.out
+    assert "No relay is running to move jobs to their queues. [no-relay]; next: postroom worker" in result.out
     assert f"'{shop.invites} depth'=2 '{shop.invites} lag'=" in result.out
     assert re.search(rf"'{shop.idle} depth'=1 '{shop.idle} lag'=[.\d]+s;30;120", result.out)
     assert sees(shop, shop.idle).status == 1
@@ -55,7 +56,7 @@ def test_the_check_notices_when_a_relay_starts_and_stops(shop: Shop) -> None:
     try:
         eventually(lambda: sees(shop).status == 0, relay)
         result = sees(shop)
-        assert result.out.startswith("POSTROOM OUTBOX OK - 0 waiting, 1 relay runs | ")
+        assert result.out.startswith("POSTROOM OUTBOX OK - 0 waiting, and 1 relay is running | ")
         assert f"'{shop.invites} lag'=0s;30;120" in result.out
         assert "'shop:connect relays'=1" in result.out
         assert shop.figures(shop.invites)["ready"] == 2
@@ -74,7 +75,9 @@ def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
     connection.close()
     result = sees(shop)
     assert result.status == 1
-    assert re.search(r"the oldest for \d\d s, above 30 s \[outbox-late\]; next: postroom doctor", result.out)
+    assert re.search(
+        r"for \d\d seconds. The threshold is 30 seconds. \[outbox-late\]; next: postroom doctor", result.out
+    )
     assert sees(shop, "--critical", "40").status == 2
     assert sees(shop, "--warning", "110").status == 0
     assert shop.command("check", "outbox", "--warning", "60", "--critical", "40").status == 3
@@ -125,11 +128,11 @@ def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
 
 @pytest.mark.medium
 def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
-    assert "it is empty; no relay runs" in shop.ok("doctor")
+    assert re.search("No relay is running.* The outbox is empty", shop.ok("doctor"))
     shop.commit(shop.invites, [70, 3])
     ill = shop.command("doctor")
     assert ill.status == 1
-    expected_text = r"problem  outbox shop:connect: 2 jobs waiting, the oldest for \d\d s; no relay runs"
+    expected_text = r"problem  outbox shop:connect: No relay is running.* 2 jobs are waiting.* for \d\d seconds"
     assert re.search(expected_text, ill.out)
     assert "to fix it: postroom worker" in ill.out
     relay = shop.start("relay")
@@ -150,7 +153,7 @@ def test_the_doctor_calls_a_problem_what_the_check_calls_critical(shop: Shop, ag
     if has_relay:
         with closing(sqlite3.connect(shop.file)) as connection, connection:
             connection.execute("INSERT INTO postroom_relay VALUES ('elsewhere:1', ?)", [time.time()])
-    assert "problem  outbox shop:connect: 1 job waiting" in shop.command("doctor").out
+    assert re.search("problem  outbox shop:connect: .*1 job is waiting", shop.command("doctor").out)
     assert sees(shop).status == 2
 
 
@@ -162,7 +165,9 @@ def test_a_search_that_finds_nothing_mentions_the_outbox(shop: Shop) -> None:
 
     assert "outbox" not in said("search", "ada@example.com")
     shop.commit(shop.invites, [70, 3])
-    expected_text = "The outbox of shop:connect is not searched, and holds 2 jobs."
+    expected_text = (
+        "The outbox of shop:connect was not searched. It holds 2 jobs that the broker has not received yet."
+    )
     assert expected_text in said("search", "ada@example.com")
     assert expected_text in said("event", "invite-7")
     assert expected_text not in said("search", "ada@example.com", "--queue", shop.idle)
@@ -222,7 +227,7 @@ def test_the_check_says_why_an_outbox_cannot_be_read(shop: Shop, tmp_path: Path)
     shop.file.mkdir()
     result = sees(shop)
     assert result.status == 2
-    assert "unable to open database file [no-database]" in result.out
+    assert "unable to open database file. [no-database]" in result.out
     (shop.folder / "shop" / "__init__.py").write_text("")
     result = sees(shop)
     assert result.status == 3

@@ -1,10 +1,17 @@
 """An incident is resolved only by checks that could have found it."""
 
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
 import pytest
 
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.policy.error_groups import signature
+from postroom.base.problem import Problem, with_errors
+from postroom.brokers.connect import connect
 from postroom.operate.health.alert_incidents import CHECKS_PER_HOUR, Incident, update_incidents
+from postroom.operate.health.problems import ProblemFinder
 
 
 @pytest.mark.parametrize(
@@ -41,3 +48,23 @@ def test_a_queue_that_alternates_between_failing_and_often_failing_alerts() -> N
     first = update_incidents({}, [Problem(Level.CRITICAL, CheckState.FAILING, "q", "")], 0.0)
     second = update_incidents(first.incidents, [Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "")], 30.0)
     assert (len(first.alerts), len(second.alerts)) == (0, 1)
+
+
+@pytest.mark.usefixtures("own_registry")
+def test_incidents_that_release_0_9_has_reported_are_not_sent_again(tmp_path: Path) -> None:
+    stored = """{
+        "q no-consumers": {"subject": "q", "state": "no-consumers", "path": "queue/q/", "since": 1.0, "seen": 3,
+            "told": true, "critical": true},
+        "q dead-letters": {"subject": "q", "state": "dead-letters", "path": "dead/?queue=q", "since": 1.0, "seen": 3,
+            "told": true, "count": 1, "latest": 1,
+            "errors": ["the handler buried it: the mail server refused it: … … <…>"]}
+    }"""
+    incidents = msgspec.json.decode(stored, type=dict[str, Incident])
+    dead = Problem(Level.WARNING, CheckState.DEAD_LETTERS, "q", "The queue has 1 dead letter.", queue="q", count=1)
+    dead = with_errors(dead, {signature("the handler buried it: the mail server refused it: 550 5.1.1 <a@b.c>"): 1})
+    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as broker:
+        broker.declare("q")
+        (unserved,) = ProblemFinder(broker).find()
+    changes = update_incidents(incidents, [dead, unserved], 60.0)
+    assert (changes.alerts, changes.incidents.keys()) == ([], incidents.keys())
+    assert dead.sentence() == "The queue has 1 dead letter. Error: the mail server refused it: 550 5.1.1 <…>"

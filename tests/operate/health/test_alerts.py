@@ -348,7 +348,7 @@ def test_a_resolution_quotes_the_alert_that_could_not_be_delivered() -> None:
     result = update_incidents({}, [DEAD], 0.0)
     for _ in range(CHECKS_TO_RESOLVE + 1):
         result = update_incidents(result.incidents, [], 0.0)
-    assert "no alert could be delivered: dead letters" in AlertMessage([], result.resolved).text()
+    assert "could not be delivered, and said: dead letters" in AlertMessage([], result.resolved).text()
 
 
 def test_mentions_links_and_headers_in_a_problem_are_escaped() -> None:
@@ -372,7 +372,7 @@ def test_an_alert_by_mail_has_a_subject_and_advice() -> None:
     assert mail.header("Subject") == "Postroom: q: stuck and 1 more"
     text = message_from_bytes(mail.content, policy=default).get_content()
     assert f" in {Path.cwd()}" in text
-    assert "postroom help stuck says what to do" in text
+    assert "For advice, run postroom help stuck" in text
 
 
 @pytest.mark.slow

@@ -60,13 +60,13 @@ def test_each_problem_of_a_queue_is_named_with_its_remedy(project: Project) -> N
     project.bury(13)
     project.ok("publish", project.invites, TEAM_7)
     findings = _run_doctor(project, status=1)
-    unconsumed = _finding_with(findings, "no worker serves")
+    unconsumed = _finding_with(findings, "No worker is running")
     assert unconsumed["level"] == "problem"
     assert unconsumed["mend"] == f"postroom worker {project.invites}"
     assert _finding_with(findings, "1 dead letter")["mend"] == f"postroom dead list {project.invites}"
     project.ok("pause", project.invites)
     findings = _run_doctor(project, status=0)
-    assert _finding_with(findings, "is paused")["mend"] == f"postroom resume {project.invites}"
+    assert _finding_with(findings, "paused")["mend"] == f"postroom resume {project.invites}"
 
 
 @pytest.mark.medium
@@ -137,7 +137,9 @@ def test_the_doctor_does_not_create_the_database_file(local: Project) -> None:
 def test_a_broker_that_depends_on_the_current_folder_is_a_warning(local: Project) -> None:
     del local.environment["POSTROOM_BROKER"]
     findings = _run_doctor(local, status=0)
-    assert "another folder uses another file" in _finding_with(findings, "no setting names the broker")["what"]
+    assert (
+        "another folder will use a different file" in _finding_with(findings, "No setting names the broker")["what"]
+    )
 
 
 @pytest.mark.medium
@@ -216,7 +218,7 @@ def test_a_dedicated_job_with_calls_and_no_worker_is_only_a_warning(local: Proje
     warning = _finding_with(findings, "queue export")
     assert (warning["level"], warning["what"]) == (
         "warning",
-        "it is dedicated, and no worker serves it, 1 job waiting",
+        "No worker is running for this dedicated queue. 1 job is waiting.",
     )
     assert _finding_with(findings, "queue film")["level"] == "ok"
     local.ok("check", "problems")  # An autoscaler still has time.
@@ -237,7 +239,7 @@ def export():
     try:
         eventually((local.folder / "exporting").exists, worker)
         (job_id,) = re.findall(
-            r"(\w+) has run for", _finding_with(_run_doctor(local, status=0), "queue export")["what"]
+            r"(\w+) has been running for", _finding_with(_run_doctor(local, status=0), "queue export")["what"]
         )
         _write_jobs(local, code.format(', rate="10/s"'))
         worker.send_signal(signal.SIGHUP)
@@ -245,8 +247,8 @@ def export():
         local.ok("publish", "export", "{}")
         doctors_line = _finding_with(_run_doctor(local, status=0), "queue export")["what"]
         for text in (local.command("check", "queues").out, doctors_line):
-            assert "a reload has changed its options" in text
-            assert f"{job_id} has run for" in text
+            assert "A reload has changed the queue's options" in text
+            assert f"{job_id} has been running for" in text
     finally:
         (local.folder / "end").touch()
         worker.terminate()
@@ -265,5 +267,5 @@ def test_the_release_of_another_project_is_not_compared(local: Project) -> None:
     finally:
         worker.terminate()
         worker.communicate(timeout=TIMEOUT)
-    assert _finding_with(findings, "another project's workers")
+    assert _finding_with(findings, "Another project's workers")
     assert "of the blog" not in str(findings)

@@ -25,7 +25,7 @@ def listing(simulated, name, keys):
 def test_another_worker_is_advised_only_if_it_can_help(simulated, name, is_limit):
     problems = ProblemFinder(broker()).find_in_queues(listing(simulated, name, range(1000)))
     (problem,) = [problem for problem in problems if problem.queue == name]
-    assert ("it is limited to 2 at a time" in problem.what) is is_limit
+    assert ("may run 2 jobs at a time" in problem.what) is is_limit
     assert problem.remedy == f"postroom {'running' if is_limit else 'worker'} {name}"
 
 

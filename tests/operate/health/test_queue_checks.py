@@ -47,7 +47,7 @@ def test_the_checks_follow_a_consumer_that_starts_fails_pauses_and_hangs(project
         eventually(lambda: project.broker_figures(invites).dead == 1, consumer)
         result = check(project, "queues", invites)
         assert result.status == 1
-        assert f"{invites}: 1 dead letter; error: ValueError: no team" in result.out
+        assert f"{invites}: The queue has 1 dead letter. Error: ValueError: no team" in result.out
         assert f"[dead-letters]; next: postroom dead list {invites}" in result.out
         assert check(project, "queues", invites, "--dead", "1").status == 0
 
@@ -60,7 +60,7 @@ def test_the_checks_follow_a_consumer_that_starts_fails_pauses_and_hangs(project
         assert check(project, "consumers").status == 0
         result = check(project, "worker")
         assert result.status == 2
-        assert "0 of 1 worker answered within 2 s: the others hang, or have lost the broker [no-answer]" in result.out
+        assert re.search(r"stuck, or .* broker. 0 of 1 worker answered within 2 seconds.* \[no-answer\]", result.out)
         publish(project, *[7] * 600)  # more than it can hold
         result = check(project, "queues", "--dead", "1")
         assert result.status in (2, 3), result
@@ -100,7 +100,9 @@ def hang():
     try:
         eventually(lambda: check(project, "worker").status == 1, consumer)
         output = check(project, "worker").out
-        assert re.search(rf"{event} has run for \d+ s of its 1 s, in worker for {invites} .*\[long-running\]", output)
+        assert re.search(
+            rf"{event} has been running .* is 1 second.* worker for {invites} .*\[long-running\]", output
+        )
         assert re.search(r"next: .*postroom running ", output)
         assert re.search(rf"'{invites} running'=(?!0s)\d", output)
         figures = project.figures(invites)
@@ -108,13 +110,13 @@ def hang():
         assert figures["running"]["event"] == event
         assert figures["running"]["seconds"] > 0.5
         assert f"{event} RUNS TOO LONG" in project.ok("queues", invites)
-        assert re.search(rf"warning  queue {invites}: {event} has run for \d+ s", project.ok("doctor"))
+        assert re.search(rf"warning  queue {invites}: Job {event} has been running for \d", project.ok("doctor"))
 
         consumer.terminate()
         stopping = "is stopping, and no other serves it [stopping]"
         eventually(lambda: stopping in check(project, "worker").out, consumer)
         assert check(project, "consumers").status < 2
-        eventually(lambda: "its worker is stopping" in project.ok("doctor"), consumer)
+        eventually(lambda: "only worker is stopping" in project.ok("doctor"), consumer)
         consumer.terminate()
         assert consumer.wait(TIMEOUT) == 0
     finally:
@@ -135,13 +137,13 @@ def test_a_queue_whose_jobs_all_fail_is_critical_until_one_succeeds(local: Proje
         for check_name in ("queues", "worker"):
             result = check(local, check_name)
             assert result.status == 2
-            assert "every job fails" in result.out
-            assert "the latest with ValueError; most frequent error: ValueError: no team" in result.out
+            assert "Every job is failing" in result.out
+            assert "the latest with ValueError. Most frequent error: ValueError: no team" in result.out
         assert "EVERY JOB FAILS" in local.ok("queues", invites)
         assert local.ok("peek", invites, "--delayed").count("Traceback (most recent call last)") == 2  # of 4
         doctor = local.command("doctor")
         assert doctor.status == 1
-        assert f"problem  queue {invites}: every job fails" in doctor.out
+        assert f"problem  queue {invites}: Every job is failing" in doctor.out
         publish(local, 7)
         eventually(lambda: check(local, "queues").status == 0, consumer)
 
@@ -156,7 +158,8 @@ def test_events_that_need_newer_code_are_a_warning(local: Project) -> None:
         for check_name in ("queues", "worker"):
             result = check(local, check_name)
             assert result.status == 1
-            assert "has removed or moved their function [needs-newer-code]" in result.out
+            assert "has moved or removed a job" in result.out
+            assert "[needs-newer-code]" in result.out
         assert "JOBS WAIT FOR NEWER CODE" in local.ok("queues", invites)
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
 
@@ -215,9 +218,7 @@ def test_thresholds_decide_when_a_queue_has_a_backlog_or_is_stuck(project: Proje
         eventually(lambda: project.figures(project.invites)["rate"] > 0, consumer)
         result = check(project, "queues")
         assert result.status == 1, result
-        assert re.search(
-            r"waiting need about \d+ s to clear, above 2 s \(in a burst\).* \[backlog-burst\]", result.out
-        )
+        assert re.search(r"is [\d.]+ \w+ behind.* for a burst is 2 seconds\. \[backlog-burst\]", result.out)
         assert ";1;1000" in result.out
         result = check(project, "queues", "--burst", "1,2", "--steady", "1,2")
         assert result.status == 2, result
@@ -225,7 +226,7 @@ def test_thresholds_decide_when_a_queue_has_a_backlog_or_is_stuck(project: Proje
         assert result.status == 0, result
         time.sleep(1)
         steady = check(project, "queues", "--steady-after", "1").out
-        assert re.search(r"\(not emptied for 1 s\).* \[backlog-steady\]", steady)
+        assert re.search(r"backlog older than 1 second .*\[backlog-steady\]", steady)
         eventually(lambda: "[stuck]" in check(project, "queues", "--stuck", "3").out, consumer)
         result = check(project, "worker", "--stuck", "3")
         assert result.status == 2, result
@@ -311,7 +312,7 @@ def test_another_user_is_told_what_to_do(tmp_path: Path) -> None:
             text=True,
             check=True,
         )
-        assert f"this user may not use {name}/postroom.db: run the check as the workers' user" in process.stdout
+        assert f"This user may not use {name}/postroom.db. Run the check as the workers' user" in process.stdout
         assert process.stdout.endswith("\n3\n")
 
 

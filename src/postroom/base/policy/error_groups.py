@@ -14,6 +14,13 @@ MAX_EXAMPLE_LENGTH: Final = 400
 
 # The patterns are compiled at their first use, because every process imports this module.
 _BURIAL: Final = r"it failed: |all \d+ attempts failed, the last with "
+_BURY_PREFIX: Final = "the handler buried it: "
+# What a handler's reason may begin with, and no payload can have caused: a reason of the email app, or an exception.
+_PUBLIC_BURY_REASON: Final = r"""(?x)
+      the\ mail\ server\ refused\ it (?: :\ [45]\d\d\b (?:\ [45]\.\d{1,3}\.\d{1,3}\b)? )?
+    | the\ mail\ is\ malformed | it\ has\ waited\ too\ long\ for\ its\ mailer | it\ is\ no\ longer\ stored
+    | [A-Z][A-Za-z]*(?:Error|Exception|Exceeded)(?=:\ )
+"""
 _STEP_FAILED: Final = r"^StepFailed: step (\S+) failed: "
 # Errors are truncated at several lengths, so a quoted text or a list may lack its end.
 _OPEN_QUOTE: Final = r"""(?<![^\s(\[{=])b?(?:'[^']*|"[^"]*|[“„«][^”“»]*)$"""
@@ -93,4 +100,13 @@ def without_details(reason: str) -> str:
     """Returns the part of a reason that cannot quote a payload: its exception's type, or the text before a colon."""
     if match := re.match(rf"(?:{_BURIAL})(?P<type>[\w.]+)", reason):
         return match["type"]
+    if reason.startswith(_BURY_PREFIX):
+        match = re.match(_PUBLIC_BURY_REASON, without_bury_prefix(reason))
+        if match:
+            return match[0]
     return reason.partition(":")[0]
+
+
+def without_bury_prefix(reason: str) -> str:
+    """Returns the reason that a handler gave to ``Bury``, or else the whole reason."""
+    return reason.removeprefix(_BURY_PREFIX) or reason

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
+from postroom.base.formatting import describe_duration
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 
@@ -55,7 +56,7 @@ _VALUE: Final = re.compile(
 )
 """Matches the literals and comments of a query, which the server may have truncated. It also matches quoted
 identifiers, because an apostrophe in one begins no literal."""
-_NO_VACUUM: Final = "deleted rows are not vacuumed, so tables grow with each job"
+_NO_VACUUM: Final = "Deleted rows are not vacuumed, so tables grow with each job."
 
 Query = Callable[[str], Sequence[Sequence[Any]]]
 
@@ -74,19 +75,19 @@ def _of_sessions(query: Query) -> Iterator[Problem]:
         is_abandoned = (idle or 0) >= IDLE_TRANSACTION and (blocked or (holds_rows and not is_once))
         if age is not None and age < LONG_TRANSACTION and not is_abandoned and not stalls:
             continue
-        summary = f"the session {pid} of {user} has kept a transaction open for {_minutes(age)}"
-        details = [f"application {application}" if application else "no application name"]
+        summary = f"Session {pid} of {user} has kept a transaction open for {_describe_age(age)}."
+        details = [f"Its application is {application}." if application else "It has no application name."]
         if idle is not None:
-            details.append(f"idle in transaction for {_minutes(idle)}")
+            details.append(f"It has been idle for {_describe_age(idle)}.")
         if age is not None:
             masked = " ".join(_VALUE.sub(lambda match: match["identifier"] or "?", last_query).split())
-            details.append(f"last query: {masked[:MAX_QUERY_LENGTH]}{'…' if len(masked) > MAX_QUERY_LENGTH else ''}")
+            details.append(f"Last query: {masked[:MAX_QUERY_LENGTH]}{'…' if len(masked) > MAX_QUERY_LENGTH else ''}")
         effects = _effects(tables, holds_rows=holds_rows, blocked=blocked)
         yield Problem(
             Level.CRITICAL if blocked else Level.WARNING,
             CheckState.OPEN_TRANSACTION,
             f"database session {pid}",
-            f"{summary}: until it ends, {effects} ({'; '.join(details)})",
+            " ".join([summary, effects, *details]),
             f"SELECT pg_terminate_backend({pid})",
             since=None if age is None else time.time() - age,
         )
@@ -95,23 +96,23 @@ def _of_sessions(query: Query) -> Iterator[Problem]:
 def _effects(tables: list[str], holds_rows: bool, blocked: int) -> str:
     effects = []
     if blocked:
-        effects.append(f"{blocked:,} other {'session waits' if blocked == 1 else 'sessions wait'} for its locks")
+        effects.append(f"{blocked:,} other {'session is' if blocked == 1 else 'sessions are'} waiting for its locks.")
     if any(table in ("events", "delayed") or table.endswith("outbox") for table in tables):
-        effects.append("the jobs that it has enqueued are not delivered")
+        effects.append("Jobs that it has enqueued are not delivered until it commits.")
     if tables:
-        effects.append(f"its rows in {', '.join(tables[:MAX_LISTED])} stay locked")
+        effects.append(f"Its rows in {', '.join(tables[:MAX_LISTED])} stay locked.")
     if holds_rows:
         effects.append(_NO_VACUUM)
-    return "; ".join(effects) or "migrations of the tables that it has read must wait"
+    return " ".join(effects) or "Migrations of the tables that it has read must wait."
 
 
 def _prepared(query: Query) -> Iterator[Problem]:
     for name, quoted, age in query(_PREPARED.format(seconds=LONG_TRANSACTION)):
         subject = f"prepared transaction {name}"
-        summary = f"the {subject} has kept a transaction open for {_minutes(age)}: until it ends, {_NO_VACUUM}"
+        summary = f"The {subject} has been open for {_describe_age(age)}. {_NO_VACUUM}"
         remedy = f"ROLLBACK PREPARED {quoted}"
         yield Problem(Level.WARNING, CheckState.OPEN_TRANSACTION, subject, summary, remedy, since=time.time() - age)
 
 
-def _minutes(seconds: float | None) -> str:
-    return "long" if seconds is None else f"{seconds / 60:,.0f} minutes"
+def _describe_age(seconds: float | None) -> str:
+    return "a long time" if seconds is None else describe_duration(seconds)

@@ -9,9 +9,9 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.finding import Finding
-from postroom.base.formatting import first_line, pluralize
+from postroom.base.formatting import describe_duration, first_line, pluralize
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, with_cause
 from postroom.base.system.threads import on_new_loop
 from postroom.base.url import is_loopback
 from postroom.brokers.shared_findings import no_writes, risk
@@ -81,21 +81,21 @@ def weaker_promises(queue: str, form: str) -> Finding:
     """Returns a warning about the guarantees that an adopted queue of this form lacks."""
     if form == adoption.CLASSIC:
         description = (
-            "it is a classic queue: its waiting jobs are on one node only and may be lost in a power cut, and"
-            " jobs that a worker returns, as at a restart, move to the end of the queue"
+            "This is a classic queue. Its waiting jobs are on one node only, and may be lost in a power cut."
+            " Jobs that a worker returns, for example at a restart, move to the end of the queue."
         )
     else:
         description = (
-            "it is a quorum queue without Postroom's arguments: RabbitMQ 4 deletes a job that is returned more"
-            f" than 20 times, so a worker moves a job that was returned {adoption.MAX_RETURNS} times to the end"
-            " of the queue; other programs that read the queue do not"
+            "This is a quorum queue without Postroom's arguments. RabbitMQ 4 deletes a job that is returned more"
+            f" than 20 times. To prevent that, a worker moves a job that was returned {adoption.MAX_RETURNS} times"
+            " to the end of the queue. Other programs that read the queue do not."
         )
     if_empty = "--if-empty " if form == adoption.CLASSIC else ""  # quorum queues do not support it
     return Finding.warning(
         f"queue {queue}",
         description,
-        "when only Postroom uses it and it is empty, stop its publishers and workers, run rabbitmqctl delete_queue"
-        f" -p VHOST {if_empty}{queue}, and start them again: Postroom makes it a quorum queue with its own arguments",
+        "wait until the queue is empty and only Postroom uses it. Stop its publishers and workers, run rabbitmqctl"
+        f" delete_queue -p VHOST {if_empty}{queue}, and start them again. Postroom then creates its own quorum queue",
     )
 
 
@@ -106,8 +106,8 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
     if api is None:
         yield Finding.warning(
             "policies",
-            "they are unknown, because AMQP does not show them; message-ttl, max-length or expires on Postroom's"
-            " queues lose jobs, dead-letter-routing-key their retries",
+            "The policies are unknown, because AMQP does not show them. With message-ttl, max-length or expires,"
+            " Postroom's queues can lose jobs. With dead-letter-routing-key, they can lose retries.",
             "name RabbitMQ's management API in the setting management, with a user that has the tag monitoring",
         )
         return
@@ -134,9 +134,9 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
             reported_policies.add(policy)
             yield Finding.warning(
                 f"exchange {name}",
-                f"the policy {policy!r} applies to it: with an alternate-exchange, jobs for a missing queue count"
-                " as enqueued",
-                "take Postroom's exchanges out of its pattern: rabbitmqctl list_policies",
+                f"The policy {policy!r} applies to this exchange. If it sets an alternate-exchange, jobs for a"
+                " missing queue count as enqueued.",
+                "exclude Postroom's exchanges from the policy's pattern: rabbitmqctl list_policies",
             )
 
 
@@ -157,8 +157,8 @@ def leaders(
             continue  # This account cannot tell.
         except BrokerError as error:
             remedy = (
-                "start the RabbitMQ nodes that are down; if none is, delete the queue, and Postroom creates it again:"
-                " what was in it is lost"
+                "start the RabbitMQ nodes that are down. If none is down, delete the queue, and Postroom creates it"
+                " again. The jobs that were in it are lost"
             )
             yield Finding.problem(f"queue {queue}", str(error), remedy)
 
@@ -183,26 +183,27 @@ async def hazards(connection: AMQPConnection, unchecked: list[str]) -> list[Prob
         return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
     try:
         if not await delays.room(connection, 1):
-            description = f"the virtual host has reached its limit max-queues: {policies.LIMITS['max-queues']}"
+            description = f"The virtual host has reached its limit max-queues. Now {policies.LIMITS['max-queues']}."
             return [policies.hazard("max-queues", description)]
         if deleted := await expiry.deleted_rung(connection):
             description = (
-                f"the delay queue {deleted} was deleted, with any delayed jobs and retries in it; usually a policy"
-                " sets expires. Once that is changed, postroom declare makes the queue again"
+                f"The delay queue {deleted} was deleted. Any delayed jobs and retries in it are lost. Usually a"
+                " policy sets expires. Change that policy, and run postroom declare to create the queue again."
             )
             return [policies.hazard("expires on delay queues", description)]
         if blocked := await probes.blocked(connection):
             description = (
-                f"delayed jobs and retries of all queues are held up in {', '.join(blocked)}, which did not pass on"
-                f" a probe within {probes.TIMEOUT:.0f} s; usually one queue has reached a policy's max-length and"
-                " refuses its due jobs, or a policy sets dead-letter-routing-key"
+                f"Delayed jobs and retries of all queues are held up. A test message did not pass through"
+                f" {', '.join(blocked)} within {describe_duration(probes.TIMEOUT)}. Usually one queue has reached a"
+                " policy's max-length and refuses its due jobs. A dead-letter-routing-key policy has the same effect."
             )
             return [Problem(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", description, "postroom queues")]
     except BrokerError as error:
-        description = f"the delay queues were not checked: {first_line(str(error))}"
+        cause = first_line(str(error))
         if not connection.alive:
+            description = with_cause("The delay queues were not checked.", cause)
             return [Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "broker", description, "postroom doctor")]
-        unchecked.append(description)
+        unchecked.append(f"the delay queues were not checked: {cause}")
     return []
 
 
@@ -242,8 +243,8 @@ def _differences(declaration: Declaration, wanted: dict[str, Any], actual: dict[
         if wanted.get(name) != actual.get(name):
             yield Finding.warning(
                 f"queue {declaration.name}",
-                f"it is declared differently: its {name} is {_format_argument(actual, name)},"
-                f" not {_format_argument(wanted, name)}",
+                f"The queue is declared differently. Its {name} is {_format_argument(actual, name)},"
+                f" not {_format_argument(wanted, name)}.",
                 HOW_TO_REPLACE,
             )
 

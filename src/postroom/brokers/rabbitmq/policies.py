@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 NEARLY_FULL: Final = 0.8
 """The share of a limit from which it is in the list of problems."""
 
-REMEDY: Final = "take Postroom's queues out of its pattern, or override it: postroom help harmful-policy"
+REMEDY: Final = (
+    "exclude Postroom's queues from the policy's pattern, or override the policy: postroom help harmful-policy"
+)
 
 LIMITS: Final = {
     "max-queues": "no further worker can start, and no new queue or longer delay can be used",
@@ -71,7 +73,7 @@ def _length_rules(effect: str) -> dict[str, Rule]:
     }
 
 
-_EXPIRES: Final = {"expires": Rule("RabbitMQ deletes the queue with its jobs when it has no worker for that long")}
+_EXPIRES: Final = {"expires": Rule("RabbitMQ deletes the queue and its jobs if it has no worker for that long")}
 _DROP_HEAD: Final = {
     "overflow": Rule(
         "RabbitMQ then dead-letters without confirms, so a failing node can lose the jobs that it is moving",
@@ -79,16 +81,16 @@ _DROP_HEAD: Final = {
     )
 }
 _CONSUMED: Final = {
-    "delayed-retry-type": Rule("jobs that a worker returns come after later ones, so order_by does not hold"),
+    "delayed-retry-type": Rule("Jobs that a worker returns run after later jobs, so order_by does not hold"),
     "consumer-timeout": Rule(
-        "RabbitMQ hands a job out again when a job takes longer than these milliseconds",
+        "RabbitMQ redelivers a job that runs for longer than that many milliseconds",
         is_problem=_never,
         applies=lambda value, row: value < 1000 * DEFAULT_TIMEOUT,
     ),
 }
 _WITHOUT_DEAD_LETTERS: Final = {
     **_EXPIRES,
-    **_length_rules("when the queue is full, RabbitMQ deletes its oldest jobs, unless overflow is reject-publish"),
+    **_length_rules("When the queue is full, RabbitMQ deletes its oldest jobs, unless overflow is reject-publish"),
     "message-ttl": Rule("RabbitMQ deletes jobs that have waited for longer"),
 }
 
@@ -98,11 +100,11 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
         **_DROP_HEAD,
         **_CONSUMED,
         **_length_rules(
-            "a full queue refuses new jobs, and its due jobs hold up the delays and retries of all queues"
+            "A full queue refuses new jobs, and its due jobs hold up the delays and retries of all queues"
         ),
-        "message-ttl": Rule("jobs that have waited for longer become dead letters"),
+        "message-ttl": Rule("Jobs that have waited for longer become dead letters"),
         "delivery-limit": Rule(
-            "a job that is returned more often, as at restarts, becomes a dead letter",
+            "A job that is returned more often, for example by restarts, becomes a dead letter",
             is_problem=_never,
             applies=_is_limited,
         ),
@@ -111,7 +113,7 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
         **_WITHOUT_DEAD_LETTERS,
         **_CONSUMED,
         "delivery-limit": Rule(
-            "RabbitMQ deletes a job that is returned more often, as at restarts",
+            "RabbitMQ deletes a job that is returned more often, for example by restarts",
             is_problem=lambda value, row: value <= adoption.MAX_RETURNS,
             applies=lambda value, row: _is_limited(value, row) and row.get("type") == "quorum",
         ),
@@ -127,13 +129,13 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
     "delay queues": {
         **_EXPIRES,
         **_DROP_HEAD,
-        **_length_rules("a full delay queue refuses delayed jobs, and retries become dead letters"),
+        **_length_rules("A full delay queue refuses delayed jobs, and retries become dead letters"),
         "message-ttl": Rule(
-            "longer delays end early, so workers must delay those jobs again",
+            "Longer delays end early, so workers must delay those jobs again",
             is_problem=_never,
             applies=lambda value, row: value < row["arguments"].get("x-message-ttl", 0),
         ),
-        "dead-letter-routing-key": Rule("delayed jobs and retries do not reach their queues any more"),
+        "dead-letter-routing-key": Rule("Delayed jobs and retries no longer reach their queues"),
     },
 }
 """The rules for each kind of queue, by the policy's key."""
@@ -151,7 +153,7 @@ class HarmfulPolicy(Struct, frozen=True):
         effect."""
         (name, value), *others = self.values.items()
         more = f" and {len(others)} more" if others else ""
-        return f"queue {name}{more}", f"a policy sets {self.key} = {value}: {RULES[self.kind][self.key].effect}"
+        return f"queue {name}{more}", f"A policy sets {self.key} = {value}. {RULES[self.kind][self.key].effect}."
 
 
 def findings(api: "Management") -> Iterator[Finding]:
@@ -169,8 +171,8 @@ def hazards(api: "Management") -> list[Problem]:
         api, lambda rule, value, row: rule.applies(value, row) and rule.is_problem(value, row)
     ):
         subject, description = harm.describe()
-        state = " is full or nearly full" if harm.key.startswith("max-length") else ""
-        problems.append(hazard(f"{harm.key} on {harm.kind}", f"{subject}{state}: {description}"))
+        state = "is full or nearly full" if harm.key.startswith("max-length") else "has a harmful policy"
+        problems.append(hazard(f"{harm.key} on {harm.kind}", f"The {subject} {state}. {description}"))
     for key, (used, limit) in api.limits().items():
         if used >= NEARLY_FULL * limit:
             problems.append(hazard(key, _limit_text(key, used, limit)))
@@ -182,7 +184,7 @@ def hazard(subject: str, what: str) -> Problem:
 
 
 def _limit_text(key: str, used: int, limit: int) -> str:
-    return f"the virtual host's limit {key} is {limit:,}, and {used:,} are in use: at the limit, {LIMITS[key]}"
+    return f"The virtual host's limit {key} is {limit:,}, and {used:,} are in use. At the limit, {LIMITS[key]}."
 
 
 def _find_harmful_policies(api: "Management", select: Callable[[Rule, Any, Row], bool]) -> Iterator[HarmfulPolicy]:

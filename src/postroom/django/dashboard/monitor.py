@@ -12,7 +12,7 @@ from msgspec import Struct
 from postroom import extend
 from postroom.base.exception_text import describe_import_error
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, broker_problem, with_cause
 from postroom.errors import PostroomError
 from postroom.extend import Broker
 from postroom.operate.health.costs import CostReader, QueueCost
@@ -166,9 +166,7 @@ class BrokerMonitor:
         if self._import_problem is not None:
             setup_problems.append(self._import_problem)
         if broker_error and not any(problem.state is CheckState.NO_BROKER for problem in problems):
-            setup_problems.append(
-                Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", broker_error, "postroom doctor")
-            )
+            setup_problems.append(broker_problem(broker_error))
         return Snapshot(
             broker_error=broker_error,
             listing=listing,
@@ -206,6 +204,8 @@ def _load_handlers() -> Problem | None:
         extend.current().registry.import_handlers()
     except Exception as error:
         log.exception("the jobs cannot be imported")
-        description = f"their code cannot be imported, so no worker can start: {describe_import_error(error)}"
+        description = with_cause(
+            "No worker can start. The jobs' code cannot be imported.", describe_import_error(error)
+        )
         return Problem(Level.CRITICAL, CheckState.CANNOT_CHECK, "workers", description, "postroom doctor")
     return None

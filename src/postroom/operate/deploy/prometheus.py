@@ -17,7 +17,7 @@ def render(plan: DeploymentPlan) -> str:
     selector = f'{{job="{plan.name}"}}'
     no_broker = STATES[CheckState.NO_BROKER].summary
     alerts = [
-        _render_alert("NoMetrics", f"up{selector} == 0", "postroom metrics does not answer", "no-metrics"),
+        _render_alert("NoMetrics", f"up{selector} == 0", "postroom metrics is not responding.", "no-metrics"),
         _render_alert("NoBroker", f"postroom_broker_up{selector} == 0", no_broker, "no-broker"),
     ]
     for state, row in STATES.items():
@@ -29,14 +29,14 @@ def render(plan: DeploymentPlan) -> str:
             _render_alert(name, expression, f"{{{{ $labels.queue }}}}: {row.summary}", state.value, severity="")
         )
     expression = f"increase(postroom_executors_died_total{selector}[10m]) > 3"
-    summary = "{{ $labels.queue }}: its executors crash again and again"
+    summary = "{{ $labels.queue }}: The worker's processes keep crashing."
     alerts.append(_render_alert("Crashes", expression, summary, "not-consuming"))
     if plan.outbox:
         expression = f"postroom_outbox_oldest_age_seconds{selector} > {OUTBOX_BOUNDS[1]:g}"
-        summary = STATES[CheckState.OUTBOX_LATE].summary + " of {{ $labels.database }}"
+        summary = "{{ $labels.database }}: " + STATES[CheckState.OUTBOX_LATE].summary
         alerts.append(_render_alert("OutboxLate", expression, summary, "outbox-late"))
         expression = f"postroom_relays{selector} == 0"
-        summary = STATES[CheckState.NO_RELAY].summary + " for {{ $labels.database }}"
+        summary = "{{ $labels.database }}: " + STATES[CheckState.NO_RELAY].summary
         alerts.append(_render_alert("NoRelay", expression, summary, "no-relay"))
     command = command_line(plan.postroom_command("metrics", "--serve"))
     unit = render_service(plan, "metrics", "the numbers for Prometheus", command)

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from postroom.base.exception_text import describe_import_error
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, with_cause
 from postroom.base.settings import describe_app
 from postroom.brokers.questions import ReportQuestion
 from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
@@ -61,7 +61,9 @@ class AlertChecker:
         if isinstance(answer, Findings):
             return answer
         self.close()
-        description = f"the check for problems fails, so no other alerts are sent: {answer}"
+        description = with_cause(
+            "The check for problems has failed. No other alerts are sent until it works.", answer
+        )
         return Findings(
             [
                 Problem(
@@ -104,7 +106,7 @@ def _load_finder(app: str, /, **flags: str) -> ProblemFinder:
             raise
         cause = summarize_start_error("".join(traceback.format_exception(error.__cause__)))
         raise DeclarationError(
-            f"{describe_app(app)} cannot be imported: {cause}; running workers keep their old code"
+            f"{describe_app(app)} cannot be imported: {cause}. Running workers keep their old code"
         ) from None
     return ProblemFinder(runtime.broker())
 

@@ -11,6 +11,7 @@ from msgspec import Struct, field, structs
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.base.state_table import CHECKS_TO_CONFIRM, STATES
+from postroom.base.text.identifiers import without_identifiers
 
 from .queue_state import ALL_CONSUMERS
 
@@ -243,7 +244,11 @@ def _count_checks_as_outage(problem: Problem, previous_incidents: Mapping[str, I
 def _find_new_errors(incident: Incident, problem: Problem) -> list[str]:
     """Returns the problem's errors that have not been reported, as far as the incident has room for them."""
     distinct_errors = dict.fromkeys([problem.error, *problem.errors])
-    new_errors = [error for error in distinct_errors if error and error not in incident.errors]
+    new_errors = []
+    for error in filter(None, distinct_errors):
+        former_error = without_identifiers(error, "…")  # Release 0.9 also masked SMTP codes and servers' addresses.
+        if error not in incident.errors and former_error not in incident.errors:
+            new_errors.append(error)
     room = max(0, MAX_ERRORS - len(incident.errors))
     return new_errors[:room]
 

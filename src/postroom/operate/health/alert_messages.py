@@ -9,7 +9,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from postroom.base.formatting import format_duration, truncate
+from postroom.base.formatting import describe_duration, truncate
+from postroom.base.policy.error_groups import without_bury_prefix
 from postroom.base.settings import DJANGO
 from postroom.base.text.printable import safe
 from postroom.core.runtime import runtime
@@ -62,7 +63,7 @@ class AlertMessage(Struct):
         lines = _limit_lines(problem_lines, max_lines) + _limit_lines(resolved_lines, max_lines)
         if self.alerts:
             help_topic = self.alerts[0].problem.state.value
-            lines.append(f"{_describe_command_location()}. postroom help {help_topic} says what to do.")
+            lines.append(f"{_describe_command_location()}. For advice, run postroom help {help_topic}")
         return "\n".join(lines)
 
     def json(self) -> dict[str, Any]:
@@ -90,9 +91,9 @@ class AlertMessage(Struct):
         problem = alert.problem
         description = alert.problem.sentence()
         if alert.reason is AlertReason.NEW_ERROR:
-            description += f"; new: {' | '.join(alert.errors)}"
+            description += f" | New: {' | '.join(map(without_bury_prefix, alert.errors))}"
         elif other_errors := [error for error in alert.errors if error != problem.error]:
-            description += f"; also: {' | '.join(other_errors)}"
+            description += f" | Also: {' | '.join(map(without_bury_prefix, other_errors))}"
         return {
             "queue": safe(problem.subject),
             "state": problem.state.value,
@@ -111,10 +112,10 @@ class AlertMessage(Struct):
         entries = []
         for key, incident in self.resolved.items():
             age = max(0.0, time.time() - incident.since)
-            description = f"the problem is over; it had begun {format_duration(age)} ago"
+            description = f"The problem is over. It began {describe_duration(age)} ago."
             if incident.undelivered_text:
                 sentence = truncate(safe(incident.undelivered_text), MAX_LENGTH)
-                description += f", when no alert could be delivered: {sentence}"
+                description += f" Its alert could not be delivered, and said: {sentence}"
             subject = safe(incident.subject)
             url = self._page_url(incident.path)
             entries.append({"queue": subject, "state": incident.state, "what": description, "key": key, "url": url})
@@ -132,7 +133,7 @@ def _format_problem(entry: dict[str, Any], max_length: int) -> str:
     if entry["reason"] != AlertReason.NEW:
         text += f" ({entry['reason']})"
     if entry["next"]:
-        text += f"; next: {entry['next']}"
+        text += f"\n  Next step: {entry['next']}"
     if entry["url"]:
         text += f"\n  {entry['url']}"
     return text
@@ -179,4 +180,4 @@ def _describe_command_location() -> str:
         folder = f" in {Path.cwd()}"
     except OSError:  # a deploy has deleted it
         folder = ""
-    return safe(f"Type commands on {socket.gethostname()}{folder}{invocation}")
+    return safe(f"Run commands on {socket.gethostname()}{folder}{invocation}")

@@ -26,7 +26,7 @@ from msgspec import Struct
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, with_cause
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
@@ -226,7 +226,7 @@ class AlertSender:
         self._consumer_count = findings.consumers or self._consumer_count
         problems = [problem for problem in findings.problems if problem.state is not CheckState.UNDELIVERED_ALERT]
         if self._stream_failures and not any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
-            description = f"the stream {ALERTS_STREAM} cannot be used: {self._stream_error}"
+            description = with_cause(f"The broker's stream {ALERTS_STREAM} cannot be used.", self._stream_error)
             problems.append(
                 Problem(
                     level=Level.CRITICAL,

@@ -3,11 +3,19 @@
 from collections.abc import Sequence
 from typing import Final
 
-from postroom.base.formatting import format_duration, pluralize, truncate, with_name
+from msgspec import structs
+
+from postroom.base.formatting import (
+    count_with_verb,
+    describe_duration,
+    pluralize,
+    truncate,
+    with_name,
+)
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Judgement, Level, QueueObservation
 from postroom.base.policy.culprits import find_failing_key
-from postroom.base.policy.failures import find_constant_failures
+from postroom.base.policy.failures import RecentFailure, find_constant_failures
 from postroom.base.policy.latest_key import LatestKey
 from postroom.base.policy.report import (
     ConsumerReport,
@@ -17,96 +25,120 @@ from postroom.base.policy.report import (
     find_other_project,
     main_occupant,
 )
+from postroom.base.problem import Problem, with_cause
 from postroom.base.text.printable import safe
+from postroom.core.runtime.runtime import current
 
 from .listing import REPORT_TIMEOUT
 
 MAX_PACKAGES_SHOWN: Final = 3
 MAX_KEY_LENGTH: Final = 200
-SHARED_REMEDY: Final = "give one of them the setting namespace"
-RESTS_AFTER_RELOAD: Final = "a reload has changed its options, which take effect when its running jobs have ended"
+SHARED_REMEDY: Final = "give one of the projects the setting namespace"
+RESTS_AFTER_RELOAD: Final = "A reload has changed the queue's options, so no job starts until the running ones end."
+NO_ANSWER: Final = "A worker is not responding. It may be stuck, or may have lost its connection to the broker."
+PAUSED_HEADLINE: Final = "The queue is paused."
 
 
 def describe_state(
     queue: str, observation: QueueObservation, judgement: Judgement, thresholds: CheckThresholds
 ) -> tuple[str, str]:
-    """Returns a sentence about a queue's state, and the command that shows more or solves the problem."""
-    jobs = pluralize(backlog(observation.ready, observation.reports), "job")
-    seconds = f"{judgement.seconds or 0:,.0f} s"
+    """Returns the description of a queue's state, and the command that shows more or solves the problem."""
+    count = backlog(observation.ready, observation.reports)
+    waiting = describe_waiting(count)
+    duration = describe_duration(judgement.seconds or 0)
     reports = [*observation.reports, *observation.stopping]
     running = checks.longest_running(reports)
-    running_note = f"; {describe_running(running)}" if running else ""
-    occupant = main_occupant(reports)
-    is_draining = waits_after_reload(observation.reports)
-    if is_draining:
-        obstacle = f", because {RESTS_AFTER_RELOAD}{running_note}"
-        running_command = f"postroom running {queue}"
-    elif occupant:
-        obstacle = f", because {describe_occupant(occupant)}"
-        running_command = f"postroom running {occupant.queue}"
-    else:
-        obstacle = running_note
-        running_command = f"postroom running {queue}"
-    orphans = sum(report.orphans for report in reports)
-    if orphans:
-        obstacle += f"; a disconnected worker may still be running {pluralize(orphans, 'task')}"
+    obstacles, running_command = _describe_obstacles(queue, observation)
     match judgement.state:
         case CheckState.PAUSED:
-            return f"it is paused, {jobs} waiting", f"postroom resume {queue}"
+            return f"{PAUSED_HEADLINE} {waiting}", f"postroom resume {queue}"
         case CheckState.NO_CONSUMERS:
-            return f"no worker serves it, {jobs} waiting", f"postroom worker {queue}"
+            return f"No worker is running for this queue. {waiting}", f"postroom worker {queue}"
         case CheckState.DEAD_LETTERS:
-            limit_note = f", above the limit of {thresholds.dead:,}" if thresholds.dead else ""
-            return f"{pluralize(observation.dead, 'dead letter')}{limit_note}", f"postroom dead list {queue}"
+            description = f"The queue has {pluralize(observation.dead, 'dead letter')}."
+            if thresholds.dead:
+                description += f" The threshold is {thresholds.dead:,}."
+            return description, f"postroom dead list {queue}"
         case CheckState.BACKLOG_BURST | CheckState.BACKLOG_STEADY:
             threshold = _describe_exceeded_threshold(judgement, thresholds)
-            return f"{jobs} waiting need about {seconds} to clear, above {threshold}", f"postroom worker {queue}"
+            return f"The queue is {duration} behind. {waiting} {threshold}", f"postroom worker {queue}"
         case CheckState.FAILING:
-            failures = find_constant_failures(observation.failures)
-            attempts = sum(failure.attempts for failure in failures)
-            extent = "every job fails"
+            description = "Every job is failing."
             if find_failing_key(observation.failures):
-                extent = "the jobs of one key fail, while other keys have lately succeeded"
-            description = f"{extent}: the last {attempts} attempts failed"
-            command = failures_command(queue, observation.dead, observation.delayed)
-            return f"{description}, the latest with {failures[0].error}", command
+                description = f"One {key_noun(queue)} has only failing jobs. Others have succeeded recently."
+            attempts = describe_failed_attempts(find_constant_failures(observation.failures))
+            return f"{description} {attempts}", failures_command(queue, observation.dead, observation.delayed)
         case CheckState.NEEDS_NEWER_CODE:
             description = (
-                "jobs wait for newer code than its workers have, or a deploy has changed their parameters or a"
-                " flow's steps, or has removed or moved their function"
+                "Some jobs do not match the workers' code. The workers may still run an older release: if so, reload"
+                " them. Otherwise a deploy has moved or removed a job, or changed its parameters or a flow's steps."
             )
             return description, f"postroom peek {queue} --delayed"
         case CheckState.NOT_CONSUMING:
-            faulty_report = next(report for report in observation.reports if report.problem)
-            return f"{faulty_report.consumer} cannot run jobs: {faulty_report.problem}", f"postroom queues {queue}"
+            report = next(report for report in observation.reports if report.problem)
+            description = f"A worker cannot run jobs. It is the {report.consumer}."
+            return with_cause(description, report.problem or ""), f"postroom queues {queue}"
         case CheckState.OTHER_PROJECT:
             candidates = (find_other_project(observation.reports, report.project) for report in observation.reports)
             foreign_report = next(report for report in candidates if report is not None)
             return describe_other_project(foreign_report), SHARED_REMEDY
         case CheckState.NO_ANSWER:
             answers = f"{checks.count_answers(observation)} of {pluralize(observation.consumers, 'worker')} answered"
-            explanation = "the others hang, or have lost the broker"
-            return (
-                f"{jobs} waiting, and {answers} within {REPORT_TIMEOUT:g} s: {explanation}",
-                f"postroom check worker {queue}",
-            )
-        case CheckState.STARTING if is_draining:
-            return f"{jobs} waiting{obstacle}", running_command
+            description = f"{NO_ANSWER} {answers} within {describe_duration(REPORT_TIMEOUT)}. {waiting}"
+            return description, f"postroom check worker {queue}"
+        case CheckState.STARTING if waits_after_reload(observation.reports):
+            return f"The queue is waiting for its running jobs.{obstacles} {waiting}", running_command
         case CheckState.STARTING if not observation.consumers:
-            return f"{jobs} waiting, and its executor is starting", f"postroom queues {queue}"
+            return f"The queue's worker is starting. {waiting}", f"postroom queues {queue}"
         case CheckState.STARTING:
-            return f"{jobs} waiting, and none has ended yet, after {seconds}{obstacle}", running_command
+            return f"No job has finished in the workers' first {duration}.{obstacles} {waiting}", running_command
         case CheckState.STOPPING:
-            return "its worker is stopping, and no other serves it", f"postroom queues {queue}"
+            return "The queue's only worker is stopping.", f"postroom queues {queue}"
         case CheckState.LONG_RUNNING if running is not None:
             consumer = next(report.consumer for report in reports if running in report.running)
-            return f"{describe_running(running)}, in {consumer}", f"postroom running {queue}"
+            return f"{describe_running(running)} It runs in the {consumer}.", f"postroom running {queue}"
         case CheckState.STUCK | CheckState.LONG_RUNNING:
-            return f"{jobs} waiting, and no progress for {seconds}{obstacle}", running_command
-    if held_for := max((report.held_for for report in observation.reports), default=0.0):
-        return f"{jobs} waiting, because a job's Retry holds the queue for another {format_duration(held_for)}", ""
-    clear_note = f", clear in about {seconds}" if judgement.seconds else ""
-    return f"{jobs} waiting{clear_note}, {pluralize(observation.consumers, 'worker')}{running_note}", ""
+            return f"No job has finished for {duration}.{obstacles} {waiting}", running_command
+    held_for = max((report.held_for for report in observation.reports), default=0.0)
+    if held_for:
+        return f"A job's Retry holds the queue for another {describe_duration(held_for)}. {waiting}", ""
+    description = f"The queue has {pluralize(count, 'job')} waiting and {pluralize(observation.consumers, 'worker')}."
+    if judgement.seconds:
+        description += f" It will be empty in about {duration}."
+    if running:
+        description += f" {describe_running(running)}"
+    return description, ""
+
+
+def _describe_obstacles(queue: str, observation: QueueObservation) -> tuple[str, str]:
+    """Returns the sentences, each after a space, that say why no job finishes, and the command that shows it."""
+    reports = [*observation.reports, *observation.stopping]
+    running = checks.longest_running(reports)
+    occupant = main_occupant(reports)
+    description = ""
+    if running:
+        description = f" {describe_running(running)}"
+    if waits_after_reload(observation.reports):
+        description = f" {RESTS_AFTER_RELOAD}{description}"
+    elif occupant:
+        description = f" {describe_occupant(occupant)}"
+        queue = occupant.queue
+    orphans = sum(report.orphans for report in reports)
+    if orphans:
+        description += f" A disconnected worker may still be running {pluralize(orphans, 'task')}."
+    return description, f"postroom running {queue}"
+
+
+def describe_waiting(count: int) -> str:
+    if not count:
+        return "No jobs are waiting."
+    return f"{count_with_verb(count)} waiting."
+
+
+def describe_failed_attempts(failures: Sequence[RecentFailure]) -> str:
+    """Returns a sentence about failures in a row, of which the first is the latest."""
+    attempts = sum(failure.attempts for failure in failures)
+    return f"The last {attempts} attempts failed, the latest with {failures[0].error}."
 
 
 def waits_after_reload(reports: Sequence[ConsumerReport]) -> bool:
@@ -115,15 +147,15 @@ def waits_after_reload(reports: Sequence[ConsumerReport]) -> bool:
 
 
 def _describe_exceeded_threshold(judgement: Judgement, thresholds: CheckThresholds) -> str:
-    """Returns the time to clear that a backlog has exceeded, and when that threshold applies."""
+    """Returns a sentence with the time to clear that a backlog has exceeded."""
     if judgement.state is CheckState.BACKLOG_BURST:
         warning_threshold, critical_threshold = thresholds.burst
-        condition = "in a burst"
+        condition = "for a burst"
     else:
         warning_threshold, critical_threshold = thresholds.steady
-        condition = f"not emptied for {thresholds.steady_after:,.0f} s"
+        condition = f"for a backlog older than {describe_duration(thresholds.steady_after)}"
     threshold = critical_threshold if judgement.level is Level.CRITICAL else warning_threshold
-    return f"{threshold:,.0f} s ({condition})"
+    return f"The threshold {condition} is {describe_duration(threshold)}."
 
 
 def failures_command(queue: str, dead: int, delayed: int | None) -> str:
@@ -135,36 +167,50 @@ def failures_command(queue: str, dead: int, delayed: int | None) -> str:
     return f"postroom search --queue {queue} --outcome failed"
 
 
-def describe_key(key: str) -> str:
-    """Returns the sentence that names a problem's key. Keys come from payloads, so it is for ``Problem.private``."""
-    return f"that key is {safe(truncate(key, MAX_KEY_LENGTH))}"
+def key_noun(queue: str) -> str:
+    """Returns "tenant" for a queue with ``fair_by`` or ``limit_by``, and "key" for other or unknown queues."""
+    declared = current().registry.queues.get(queue)
+    if declared and (declared.fair_by or declared.counted_by is not declared.unique_by):
+        return "tenant"
+    return "key"
 
 
-def describe_failing_key(key: LatestKey | None) -> str:
-    """Returns ``describe_key`` for the key of a queue's failures. It is empty if there is none, if the key is secret,
+def with_key(problem: Problem, key: str) -> Problem:
+    """Returns the problem with a ``private`` description, which names the key where ``what`` first says "One key" or
+    "One tenant". Keys come from payloads."""
+    noun = key_noun(problem.queue)
+    name = f"{noun.capitalize()} {safe(truncate(key, MAX_KEY_LENGTH))}"
+    return structs.replace(problem, private=problem.what.replace(f"One {noun}", name, 1))
+
+
+def with_failing_key(problem: Problem, key: LatestKey | None) -> Problem:
+    """Returns ``with_key`` for the key of a queue's failures. It names none if there is none, if the key is secret,
     or if only a consumer that has exited knew its name."""
     if key is None or not key.name or key.name.startswith("secret:"):
-        return ""
-    return describe_key(key.name)
+        return problem
+    return with_key(problem, key.name)
 
 
 def describe_occupant(occupant: Occupant) -> str:
     jobs = pluralize(occupant.events, "job")
-    return f"its pool is occupied by {jobs} of {occupant.queue}: {describe_running(occupant.longest)}"
+    return f"The workers are busy with {jobs} of the queue {occupant.queue}. {describe_running(occupant.longest)}"
 
 
 def describe_running(running: RunningEventReport) -> str:
-    """Returns a phrase with a running event's id, its run time and its time limit."""
-    limit = "without a time limit" if running.limit is None else f"of its {running.limit:,g} s"
-    return f"{with_name(running.event, running.name)} has run for {running.seconds:,.0f} s {limit}"
+    """Returns sentences with a running event's id, its run time and its time limit."""
+    job = with_name(running.event, running.name)
+    description = f"Job {job} has been running for {describe_duration(running.seconds)}."
+    if running.limit is None:
+        return f"{description} It has no timeout."
+    return f"{description} Its timeout is {describe_duration(running.limit)}."
 
 
 def describe_other_project(report: ConsumerReport) -> str:
-    """Returns a sentence about a consumer of another project, which ``find_other_project`` has found."""
+    """Returns sentences about a consumer of another project, which ``find_other_project`` has found."""
     packages = ", ".join(report.project[:MAX_PACKAGES_SHOWN])
     if len(report.project) > MAX_PACKAGES_SHOWN:
         packages += " …"
     return (
-        f"another project's workers serve it too, so each gets jobs of the other: {report.consumer},"
-        f" with the code {packages}"
+        "Another project's workers use this queue too. Each project receives some of the other's jobs."
+        f" The {report.consumer} runs the code {packages}."
     )

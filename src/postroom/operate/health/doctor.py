@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from postroom.base.finding import Finding
-from postroom.base.formatting import pluralize
+from postroom.base.formatting import count_with_verb, describe_duration, pluralize
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.policy.releases import is_other_release
@@ -38,6 +38,7 @@ from .check_texts import (
     SHARED_REMEDY,
     describe_other_project,
     describe_running,
+    describe_waiting,
     waits_after_reload,
 )
 from .listing import ListedQueue, list_queues_in_broker
@@ -45,7 +46,7 @@ from .problems import ProblemFinder
 from .problems.consequences import UNSERVED_STATES
 from .problems.old_code import OLD_CODE_REMEDY, RELEASES_SUBJECT, comparable_reports, describe_releases
 from .queue_state import ALL_CONSUMERS, declared_thresholds, is_abandoned, judge_queue
-from .service_checks import OUTBOX_BOUNDS
+from .service_checks import NO_RELAY, OUTBOX_BOUNDS
 
 SLOW_RESPONSE = 2.0
 """Seconds that the broker may take to answer without a warning."""
@@ -61,7 +62,7 @@ def diagnose_application() -> Iterator[Finding]:
         if app is None:
             yield Finding.warning(
                 "application",
-                "none is named, so only the broker is checked",
+                "No application is named, so only the broker is checked.",
                 "name it with --app MODULE or POSTROOM_APP",
             )
         else:
@@ -101,7 +102,7 @@ def send_test_alert() -> Finding:
     app_settings = settings()
     if app_settings.alerts is None:
         remedy = "set it to the URL of a webhook or a mail server"
-        return Finding.problem("test alert", "it was not sent, because the setting alerts is missing", remedy)
+        return Finding.problem("test alert", "No alert was sent, because the setting alerts is missing.", remedy)
     receipt = send(
         app_settings.alerts, AlertMessage(alerts=[], resolved={}, dashboard_url=app_settings.dashboard_url)
     )
@@ -124,8 +125,8 @@ def _diagnose_settings(app_settings: Settings) -> Iterator[Finding]:
     elif app_settings.sources["broker"] == app_settings.sources["base_dir"] == "default":
         yield Finding.warning(
             "settings",
-            "no setting names the broker, so a program that starts in another folder uses another file",
-            'configure(broker="sqlite:///postroom.db") in your application: it means the folder of that module',
+            "No setting names the broker. A program that starts in another folder will use a different file.",
+            'call configure(broker="sqlite:///postroom.db") in your application; the path is relative to that module',
         )
     for finding in (diagnose_password_in_url(app_settings), diagnose_secrets_file(app_settings)):
         if finding is not None:
@@ -174,33 +175,31 @@ def diagnose_secrets_file(app_settings: Settings) -> Finding | None:
 
 def _diagnose_outbox(outbox: OutboxState, subject: str) -> Finding:
     if outbox.make:
-        return Finding.problem(subject, "its tables are missing, so enqueueing in a transaction fails", outbox.make)
+        return Finding.problem(
+            subject, "The outbox's tables are missing. Enqueueing in a transaction fails.", outbox.make
+        )
     if outbox.error:
         return Finding.problem(
             subject, outbox.error, "" if outbox.risk else "start the database, or correct its settings"
         )
     depth = sum(backlog.depth for backlog in outbox.waiting.values())
     age = outbox.age()
-    description = "it is empty"
+    description = "The outbox is empty."
     if age is not None:
-        description = f"{pluralize(depth, 'job')} waiting, the oldest for {age:,.0f} s"
+        description = f"{describe_waiting(depth)} The oldest has waited for {describe_duration(age)}."
     severity = checks.judge_outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     make_finding = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
         return make_finding(
-            subject, description, "postroom worker: workers empty it; if one runs, its log says why not"
+            subject, description, "postroom worker, which empties the outbox. If a worker is running, read its log"
         )
     if outbox.relays == 0:
-        remedy = "postroom worker, which includes a relay; if one runs, its log says why it cannot reach the outbox"
-        return make_finding(
-            subject, f"{description}; no relay runs, so the jobs of a killed process stay there", remedy
-        )
+        remedy = "postroom worker, which includes a relay. If a worker is running, read its log"
+        return make_finding(subject, f"{NO_RELAY} {description}", remedy)
+    description += f" {count_with_verb(outbox.relays, 'relay')} running."
     if severity is not Level.OK:
-        late_description = f"{description}, although {pluralize(outbox.relays, 'relay')} run"
-        return make_finding(
-            subject, late_description, "usually the broker does not accept it: the relay's log says why"
-        )
-    return Finding.ok(subject, f"{description}; {pluralize(outbox.relays, 'relay')} running")
+        return make_finding(subject, description, "read the relay's log. Usually the broker is refusing the jobs")
+    return Finding.ok(subject, description)
 
 
 def _diagnose_former_brokers(app_settings: Settings) -> Iterator[Finding]:
@@ -224,10 +223,10 @@ def _diagnose_former_brokers(app_settings: Settings) -> Iterator[Finding]:
         events = sum(figures.ready + (figures.delayed or 0) for figures in all_figures)
         letters = sum(figures.dead for figures in all_figures)
         if events or letters:
-            description = f"{pluralize(events, 'job')} and {pluralize(letters, 'dead letter')} are left in {url}"
+            description = f"{pluralize(events, 'job')} and {pluralize(letters, 'dead letter')} are left in {url}."
             yield Finding.warning(
                 "broker",
-                f"{description}, which this application does not use",
+                f"{description} This application does not use that file.",
                 f"postroom move --from {url}, unless it is a copy",
             )
 
@@ -247,7 +246,9 @@ def _diagnose_broker(app_settings: Settings) -> Iterator[Finding]:
         return
     duration = time.monotonic() - started_at
     if duration > SLOW_RESPONSE:
-        yield Finding.warning("broker", f"{broker.url} took {duration:.1f} s to answer", "look at its load")
+        yield Finding.warning(
+            "broker", f"{broker.url} took {describe_duration(duration)} to answer.", "check the broker's load"
+        )
     else:
         yield Finding.ok("broker", f"{broker.url} answered in {1000 * duration:.0f} ms")
     try:
@@ -271,7 +272,7 @@ def diagnose_queues(broker: Broker) -> Iterator[Finding]:
     names = known_queues(broker)
     if not names:
         yield Finding.warning(
-            "queues", "none is declared and none is known to exist", "name the application with --app"
+            "queues", "No queue is declared, and none is known to exist.", "name the application with --app"
         )
     listing = list_queues_in_broker(broker, names, starting=registry.assignments())
     finder = ProblemFinder(broker)
@@ -314,7 +315,7 @@ def _diagnose_releases(states: list[ListedQueue]) -> Finding | None:
     reports = [report for report in reports if is_other_release(report.release, release)]
     if not reports:
         return None
-    description = f"the application is at release {release}, but {describe_releases(reports)}"
+    description = f"Some workers do not run the application's release, {release}. {describe_releases(reports)}"
     return Finding.warning(RELEASES_SUBJECT, description, f"reload or restart these workers; see {OLD_CODE_REMEDY}")
 
 
@@ -333,11 +334,11 @@ def _awaits_first_worker(state: ListedQueue) -> bool:
 def _warn_of_missing_worker(state: ListedQueue) -> Finding:
     """Returns the warning about a dedicated queue, whose autoscaler the list of problems would still wait for."""
     figures = state.figures_or_empty
-    jobs = pluralize(figures.ready + (figures.delayed or 0), "job")
+    waiting = describe_waiting(figures.ready + (figures.delayed or 0))
     return Finding.warning(
         f"queue {state.queue}",
-        f"it is dedicated, and no worker serves it, {jobs} waiting",
-        f"postroom worker {state.queue}, unless an autoscaler starts it; postroom deploy prints its service",
+        f"No worker is running for this dedicated queue. {waiting}",
+        f"postroom worker {state.queue}, unless an autoscaler starts it. postroom deploy prints its service",
     )
 
 
@@ -398,11 +399,13 @@ def _diagnose_declaration(state: ListedQueue) -> Iterator[Finding]:
         return
     if name not in declared_queues:
         yield Finding.warning(
-            subject, "it exists, and is not declared", "declare it again, unless it belongs to another application"
+            subject,
+            "The queue exists, but is not declared.",
+            "declare it again, unless it belongs to another application",
         )
         return
     if name not in current().registry.assignments:
-        description = "this application has no job or handler for it"
+        description = "This application has no job or handler for the queue."
         yield Finding.warning(subject, description, f'@assign_queue("{name}"), unless another program serves it')
     if decoding_problem := find_decoding_problem(declared_queues[name].payload):
         yield Finding.problem(subject, decoding_problem, "change its payload type")
@@ -430,9 +433,14 @@ def _diagnose_queue_without_problems(state: ListedQueue, thresholds: CheckThresh
         yield Finding.warning(subject, describe_other_project(foreign_report), SHARED_REMEDY)
         return
     if figures is None:
-        yield Finding.ok(subject, "it does not exist yet; the first job or worker creates it")
+        yield Finding.ok(subject, "The queue does not exist yet. The first job or worker creates it.")
     else:
-        running_note = f", {describe_running(state.running)}" if state.running else ""
+        description = f"{figures.ready:,} ready, {pluralize(figures.consumers, 'worker')}"
+        notes = []
+        if state.running:
+            notes.append(describe_running(state.running))
         if waits_after_reload(state.observation.reports):
-            running_note += f"; {RESTS_AFTER_RELOAD}"
-        yield Finding.ok(subject, f"{figures.ready:,} ready, {pluralize(figures.consumers, 'worker')}{running_note}")
+            notes.append(RESTS_AFTER_RELOAD)
+        if notes:
+            description += f". {' '.join(notes)}"
+        yield Finding.ok(subject, description)

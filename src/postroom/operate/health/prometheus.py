@@ -76,11 +76,11 @@ def incomplete_text(up: bool, outboxes: list[OutboxState]) -> str:
     """Returns what is served if ``prometheus_text`` takes too long. ``up`` says whether the broker answers."""
     if up:
         problem = Problem(
-            level=Level.UNKNOWN, state=CheckState.CANNOT_CHECK, subject="metrics", what="reading them takes too long"
+            level=Level.UNKNOWN, state=CheckState.CANNOT_CHECK, subject="metrics", what="Reading them timed out."
         )
     else:
         problem = Problem(
-            level=Level.CRITICAL, state=CheckState.NO_BROKER, subject="broker", what="it does not answer"
+            level=Level.CRITICAL, state=CheckState.NO_BROKER, subject="broker", what="The broker is not responding."
         )
     return "".join([format_broker_up(up=up), format_problems([problem]), *_format_outboxes(outboxes)])
 

@@ -50,7 +50,7 @@ def check_queues(broker: Broker, check_name: str, queues: list[str], get_thresho
         if state.figures is not None:
             result.measures += _collect_measures(check_name, state, thresholds)
     if not result.statuses:
-        description = "none is declared and the broker has none"
+        description = "There are no queues to check. The application declares none, and the broker has none."
         result.statuses.append(
             Problem(
                 level=Level.UNKNOWN,

@@ -5,13 +5,13 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.formatting import pluralize
+from postroom.base.formatting import count_with_verb
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Judgement, Level
 from postroom.base.policy.culprits import find_failing_key
 from postroom.base.policy.failures import sum_recent_attempts
 from postroom.base.policy.report import backlog, main_occupant
-from postroom.base.problem import Problem, with_errors
+from postroom.base.problem import Problem, with_cause, with_errors
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
@@ -19,7 +19,7 @@ from postroom.core.queues import registry
 from postroom.errors import BrokerError
 from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue, known_queues, require_queue
 
-from .check_texts import describe_failing_key, describe_state
+from .check_texts import describe_state, with_failing_key
 from .listing import ListedQueue, QueueListing, list_queues_in_broker
 
 SAMPLE_AGE: Final = 10.0
@@ -90,13 +90,13 @@ def judge_queue(state: ListedQueue, thresholds: CheckThresholds) -> list[Problem
                 level=Level.UNKNOWN,
                 state=CheckState.NO_FIGURES,
                 subject=state.queue,
-                what=state.error,
+                what=with_cause("The broker has no statistics for this queue.", state.error),
                 remedy="postroom doctor",
                 queue=state.queue,
             )
         ]
     if state.figures is None:
-        description = "it does not exist in the broker, so no worker serves it"
+        description = "The queue does not exist in the broker. No worker is running for it."
         command = f"postroom worker {state.queue}"
         return [
             Problem(
@@ -124,7 +124,7 @@ def _make_problem(state: ListedQueue, judgement: Judgement, thresholds: CheckThr
     description, command = describe_state(state.queue, observation, judgement, thresholds)
     is_dead = judgement.state is CheckState.DEAD_LETTERS
     if state.waiting_flows and not is_dead:
-        description += f"; {pluralize(state.waiting_flows, 'waiting flow')}"
+        description += f" {count_with_verb(state.waiting_flows, 'flow')} waiting."
     count = observation.dead if is_dead else backlog(observation.ready, state.reports)
     problem = Problem(
         level=judgement.level,
@@ -136,7 +136,7 @@ def _make_problem(state: ListedQueue, judgement: Judgement, thresholds: CheckThr
         count=count,
     )
     if judgement.state is CheckState.FAILING:
-        problem = structs.replace(problem, private=describe_failing_key(find_failing_key(state.failures)))
+        problem = with_failing_key(problem, find_failing_key(state.failures))
     if is_dead or judgement.state is CheckState.FAILING:
         return with_errors(problem, sum_recent_attempts(state.failures).errors)
     is_blocked = judgement.state in (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING)

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from postroom.base.formatting import pluralize
+from postroom.base.formatting import count_with_verb, describe_duration, pluralize
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, with_cause
 from postroom.core.outbox.database import OutboxBacklog
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
@@ -20,6 +20,7 @@ from .listing import REPORT_TIMEOUT
 
 OUTBOX_BOUNDS = (30.0, 120.0)
 """Seconds in the outbox from which an event is a warning, and critical."""
+NO_RELAY = "No relay is running. Jobs that a killed process leaves in the outbox will not reach their queues."
 
 
 class Measure(Struct, frozen=True):
@@ -85,7 +86,7 @@ def check_live_servers(addresses: list[tuple[str, int]]) -> CheckResult:
             response = connection.getresponse()
             client_count = int(json.loads(response.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
-            description = f"it does not answer like a live server ({str(error) or type(error).__name__})"
+            description = with_cause("No live server answers at this address.", str(error) or type(error).__name__)
             result.statuses.append(
                 Problem(
                     level=Level.CRITICAL,
@@ -99,7 +100,7 @@ def check_live_servers(addresses: list[tuple[str, int]]) -> CheckResult:
         finally:
             connection.close()
         if response.status == http.HTTPStatus.SERVICE_UNAVAILABLE:
-            description = "it has lost the broker, and tries to reconnect"
+            description = "The live server has lost its connection to the broker. It is trying to reconnect."
             result.statuses.append(
                 Problem(
                     level=Level.CRITICAL,
@@ -126,13 +127,14 @@ def _judge_outbox(outbox: OutboxState, queues: list[str], thresholds: tuple[floa
     subject = f"outbox of {outbox.name}"
     if outbox.error:
         if outbox.make:
-            yield Problem(level=Level.WARNING, state=CheckState.NO_TABLES, subject=subject, what=outbox.error)
+            description = with_cause("The outbox cannot be used until its tables are created.", outbox.error)
+            yield Problem(level=Level.WARNING, state=CheckState.NO_TABLES, subject=subject, what=description)
         else:
             yield Problem(
                 level=Level.CRITICAL,
                 state=CheckState.NO_DATABASE,
                 subject=subject,
-                what=outbox.error,
+                what=with_cause("The outbox cannot be read.", outbox.error),
                 remedy="postroom doctor",
             )
         return
@@ -146,10 +148,10 @@ def _judge_outbox(outbox: OutboxState, queues: list[str], thresholds: tuple[floa
                 level=judgement.level,
                 state=judgement.state,
                 subject=subject,
-                what=f"nothing waits{_describe_relays(outbox.relays)}",
+                what=f"The outbox is empty{_describe_relays(outbox.relays)}.",
             )
         else:
-            description = "nothing waits, but no relay runs that would forward the jobs of a killed process"
+            description = f"{NO_RELAY} The outbox is empty now."
             yield Problem(
                 level=judgement.level,
                 state=judgement.state,
@@ -165,12 +167,15 @@ def _judge_outbox_backlog(outbox: OutboxState, backlog: OutboxBacklog, threshold
     warning_age, critical_age = thresholds
     is_critically_late = judgement.level is Level.CRITICAL and judgement.state is CheckState.OUTBOX_LATE
     threshold = critical_age if is_critically_late else warning_age
-    description = f"{pluralize(backlog.depth, 'job')} in the outbox of {outbox.name}, the oldest for {age:,.0f} s"
+    description = (
+        f"{count_with_verb(backlog.depth)} waiting in the outbox of {outbox.name}."
+        f" The oldest has waited for {describe_duration(age)}."
+    )
     if age > threshold:
-        description += f", above {threshold:,.0f} s"
+        description += f" The threshold is {describe_duration(threshold)}."
     command = "postroom doctor"
     if outbox.relays == 0:
-        description += ", and no relay runs"
+        description += " No relay is running to move jobs to their queues."
         command = "postroom worker"
     if judgement.level is Level.OK:
         command = ""
@@ -202,4 +207,4 @@ def _outbox_measures(
 def _describe_relays(relays: int | None) -> str:
     if relays is None:
         return ""
-    return ", 1 relay runs" if relays == 1 else f", {relays:,} relays run"
+    return f", and {count_with_verb(relays, 'relay')} running"

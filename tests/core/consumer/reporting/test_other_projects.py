@@ -43,7 +43,7 @@ def test_another_project_on_the_same_queue_is_reported(project: Project, run: Ru
     assert project.command("check", "worker", project.invites).status == 0
     blog = run("blog", "blog")
     assert (
-        f"warning  queue {project.invites}: another project's workers serve it too" in project.command("doctor").out
+        f"warning  queue {project.invites}: Another project's workers use this queue" in project.command("doctor").out
     )
     result = project.command("check", "worker", project.invites)
     assert result.status == 1

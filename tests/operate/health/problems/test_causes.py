@@ -53,9 +53,11 @@ def test_an_absent_worker_is_one_line(broker, check):
         line for line in check_queues(broker, check, [], lambda _: CheckThresholds()).statuses if line.level
     ]
     assert (problem.level, problem.state, problem.remedy) == (Level.CRITICAL, "no-consumers", "postroom worker")
-    assert problem.what == "no worker serves 30 queues (job00, job01, job02 and 27 more), 0 jobs waiting"
+    assert (
+        problem.what == "No worker is running for 30 queues (job00, job01, job02 and 27 more). No jobs are waiting."
+    )
     (own,) = check_queues(broker, check, ["job07"], lambda _: CheckThresholds()).statuses
-    assert (own.subject, own.what) == ("job07", "no worker serves it, 0 jobs waiting")
+    assert (own.subject, own.what) == ("job07", "No worker is running for this queue. No jobs are waiting.")
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_a_stuck_queue_names_what_occupies_its_pool(simulated: SimulatedStage) -
     simulated.publish("plain", *[{}] * 30)
     time.sleep(15)
     stuck = problems(simulated)[CheckState.STUCK]
-    assert "its pool is occupied by 2 jobs of threads" in stuck.what
+    assert "The workers are busy with 2 jobs of the queue threads" in stuck.what
     assert (stuck.common, stuck.remedy) == ((("occupied_by", "threads"),), "postroom running threads")
 
 
@@ -62,10 +62,12 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     simulated.publish("plain", *[{"do": "wait", "seconds": 1}] * 300, headers={h.NAME: "import_row"})
     time.sleep(20)
     description = problems(simulated)[CheckState.BACKLOG_BURST].what
-    assert "which ended 20 s ago; 200 of the next 200 jobs are import_row" in description
-    assert description.endswith("; it has 1 slot, as declared: raise concurrency= or processes= in assign_queue")
+    assert "which ended 20 seconds ago. 200 of the next 200 jobs are import_row" in description
+    assert description.endswith(
+        "; it runs 1 job at a time, as declared: raise concurrency= or processes= in assign_queue"
+    )
     simulated.publish("plain", {})
-    assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what
+    assert "/s arrived" in problems(simulated)[CheckState.BACKLOG_BURST].what
 
 
 @pytest.mark.medium
@@ -74,7 +76,7 @@ def test_a_step_that_every_flow_catches_is_a_problem_among_many_successes(simula
     simulated.publish("orders", *[False] * 8)
     time.sleep(80)
     problem = problems(simulated, "orders")[CheckState.OFTEN_FAILING]
-    assert problem.what.startswith("the step book has failed in 8 of the last 8 flows")
+    assert problem.what.startswith("The step book has failed in 8 of the last 8 flows")
     simulated.publish("orders", *[True] * 4)
     time.sleep(80)
     assert not problems(simulated, "orders")
@@ -98,7 +100,7 @@ def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
     time.sleep(130)
     simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 30, headers={h.DEADLINE: time.time() + 30})
     time.sleep(80)
-    assert "slower than before: its jobs take 2.0 s each" in problems(simulated)[CheckState.DROPPED].what
+    assert "slower than before. Each takes 2 seconds" in problems(simulated)[CheckState.DROPPED].what
 
 
 @pytest.mark.medium
@@ -112,7 +114,7 @@ def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: Simulate
     time.sleep(70)
     (problem,) = problems(simulated, stuck=180.0).values()
     assert (problem.state, problem.common) == (CheckState.LONG_RUNNING, (("occupied_by", "threads"),))
-    assert "its pool is occupied by 2 jobs of threads" in problem.what
+    assert "The workers are busy with 2 jobs of the queue threads" in problem.what
 
 
 def test_a_few_failures_in_a_row_among_successes_are_no_outage(simulated: SimulatedStage) -> None:
@@ -166,8 +168,9 @@ def test_the_failures_of_one_key_only_warn_until_another_key_fails(simulated: Si
     deliver(simulated, queue, ["ada", "bob"])
     deliver(simulated, queue, ["umbrella"] * 4, is_down=True)
     problem = problems(simulated, queue)[CheckState.FAILING]
-    assert (problem.level, problem.private) == (Level.WARNING, "that key is umbrella")
-    assert problem.what.startswith("the jobs of one key fail")
+    assert problem.level is Level.WARNING
+    assert problem.private.startswith("Tenant umbrella has only failing jobs.")
+    assert problem.what.startswith("One tenant has only failing jobs.")
     assert "umbrella" not in problem.sentence()
 
     for consumer in consumers:
@@ -199,7 +202,9 @@ def test_frequent_failures_say_that_they_belong_to_one_key(simulated: SimulatedS
         deliver(simulated, "limited", ["umbrella"], is_down=True)
         deliver(simulated, "limited", ["ada"])
     problem = problems(simulated, "limited")[CheckState.OFTEN_FAILING]
-    assert "they all belong to one key" in problem.what
-    assert problem.private == "that key is umbrella"
+    assert "One tenant has all the failures" in problem.what
+    assert "Tenant umbrella has all the failures" in problem.private
     deliver(simulated, "limited", ["bob"], is_down=True)
-    assert "one key" not in problems(simulated, "limited")[CheckState.OFTEN_FAILING].sentence(private=True)
+    assert "has all the failures" not in problems(simulated, "limited")[CheckState.OFTEN_FAILING].sentence(
+        private=True
+    )

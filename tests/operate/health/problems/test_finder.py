@@ -66,7 +66,7 @@ def test_an_old_pause_says_who_and_why(broker: Broker, monkeypatch: pytest.Monke
     monkeypatch.setattr(time, "time", lambda: now + 7200)
     (old,) = find_problems(broker)
     assert (old.state, old.alerts) == (CheckState.OLD_PAUSE, True)
-    assert 'ada paused it 2 h ago ("migration")' in old.what
+    assert 'paused 2 hours ago by ada. The reason was "migration".' in old.what
 
 
 def test_a_late_schedule_is_reported_unless_its_queue_is_paused(broker: Broker) -> None:
@@ -78,7 +78,7 @@ def test_a_late_schedule_is_reported_unless_its_queue_is_paused(broker: Broker) 
     )
     (late,) = find_problems(broker)
     assert late.state is CheckState.SCHEDULE_LATE
-    assert "no worker enqueues it" in late.what
+    assert "No worker has enqueued its job" in late.what
     broker.pause("q")
     assert [problem.state for problem in find_problems(broker)] == [CheckState.PAUSED]
     broker.resume("q")
@@ -90,7 +90,10 @@ def test_a_schedule_whose_runs_fail_is_broken(broker: Broker) -> None:
     assign_queue("q", every="1m")(lambda _: None)
     append(broker, schedule_stream_name("q"), ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC)))
     (broken,) = find_problems(broker, failures=FailureReport(90.0, [RecentFailure("q@now", 5.0, 3, "OSError")]))
-    assert broken.what == "its schedule (every 1m) is broken: the last 3 attempts failed, the latest with OSError"
+    assert (
+        broken.what
+        == "The scheduled job (every 1m) keeps failing. The last 3 attempts failed, the latest with OSError."
+    )
 
 
 def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broker) -> None:
@@ -103,13 +106,13 @@ def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broke
         )
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(100)], 0, TIMEOUT)
     (backlog,) = find_problems(broker, mean=5.0, rate=0.2, emptied=100.0, release="v2")
-    assert backlog.what.endswith("slower since release v2: its jobs take 5.0 s each, 50 times as long as usual")
+    assert "slower since release v2. Each takes 5 seconds, 50 times as long as usual." in backlog.what
 
 
 def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(200)], 0, TIMEOUT)
     (backlog,) = find_problems(broker, mean=5.0, rate=0.2, emptied=100.0)
-    assert backlog.what.endswith("(an estimated 132/min on average) than its workers finish (12/min)")
+    assert "about 132/min arrived, but the workers finish 12/min." in backlog.what
 
 
 @pytest.mark.parametrize(("delayed", "command"), [(0, "postroom dead list q"), (3, "postroom peek q --delayed")])
@@ -125,8 +128,8 @@ def test_a_shared_executor_that_grows_is_one_problem(broker: Broker) -> None:
         broker, "mails", "pdfs", processes=[ExecutorReport(7, 200, 300_000_000, 1e6, ["pdfs"])]
     )
     assert (problem.state, problem.queue) == (CheckState.MEMORY_GROWS, "pdfs")
-    assert problem.what.startswith("the jobs of pdfs probably leak: ")
-    assert "grows by 60.0 MB a minute while it runs jobs of pdfs, and is 300 MB now" in problem.what
+    assert problem.what.startswith("The jobs of pdfs probably leak memory. ")
+    assert "grows by 60.0 MB a minute while it runs jobs of pdfs. It now uses 300 MB" in problem.what
 
 
 def test_a_source_that_cannot_be_read_is_not_green(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -53,9 +53,9 @@ def test_flows_that_wait_far_longer_than_usual_are_reported(local: Project, monk
         (problem,) = find_overdue_flows(broker, queues)
         monkeypatch.setattr("postroom.operate.health.problems.flows.overdue_waits", lambda ages, _: ages[:3])
         (partly,) = find_overdue_flows(broker, queues)
-    assert problem.what.startswith("4 flows waiting for the notification paid for up to 2 h")
+    assert problem.what.startswith("4 flows are waiting too long for the notification paid. The longest wait is 2 h")
     assert "more began" not in problem.what
-    assert partly.what.endswith("; 1 more began to wait for it later")
+    assert partly.what.endswith(". 1 more began to wait for it later.")
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def test_a_low_disk_of_a_local_postgresql_server_is_reported(
     fake_disk_usage(monkeypatch, GIB, 20 * GIB)
     with closing(connect(postgres_server.address("low_disk"))) as broker:
         (problem,) = find_infrastructure_problems(broker)
-    assert f"only 1,024 MiB (5%) are free on the disk of {postgres_server.folder.resolve()}/data" in problem.what
+    assert f"Only 1,024 MiB (5%) are free on the disk of {postgres_server.folder.resolve()}/data" in problem.what
 
 
 def test_consumers_on_one_host_have_one_disk(broker: Broker) -> None:
@@ -122,7 +122,7 @@ def test_an_open_transaction_is_reported_with_the_tables_that_it_locks(
     with closing(database.connect()) as forgotten:
         forgotten.cursor().execute("INSERT INTO orders VALUES (1)")
         (problem,) = find_infrastructure_problems(broker)
-    assert "its rows in orders stay locked" in problem.what
+    assert "Its rows in orders stay locked" in problem.what
 
 
 def test_a_live_server_is_a_problem_before_it_starts_and_after_it_stops(
@@ -144,4 +144,4 @@ def test_a_live_server_is_a_problem_before_it_starts_and_after_it_stops(
     asyncio.run(serve())
     monkeypatch.setattr(infrastructure, "LIVE_SILENCE", 0.0)
     (problem,) = find_infrastructure_problems(broker)
-    assert (problem.level, problem.what.rpartition(":")[2]) == (Level.CRITICAL, str(port))
+    assert (problem.level, problem.what.rpartition(":")[2]) == (Level.CRITICAL, f"{port}.")

@@ -49,7 +49,9 @@ def test_a_missed_worker_is_reported_although_further_deploys_follow(simulated: 
         configure(release=release)
         reload(simulated, reached)
         (warning,) = warnings(simulated)
-        assert f"is at release {release}, but release one runs in worker for mail (pid {missed.pid})" in warning
+        assert (
+            f"the application's release, {release}. Release one runs in worker for mail (pid {missed.pid})" in warning
+        )
         assert f"pid {reached.pid})" not in warning
         time.sleep(7 * MINUTE)
         assert not problems(simulated)
@@ -57,7 +59,7 @@ def test_a_missed_worker_is_reported_although_further_deploys_follow(simulated: 
     for check in ("problems", "worker"):
         (problem,) = problems(simulated, check)
         assert (problem.state, problem.level, problem.alerts) == (CheckState.OLD_CODE, Level.WARNING, True)
-        assert f"release one runs in worker for mail (pid {missed.pid})" in problem.what
+        assert f"Release one runs in worker for mail (pid {missed.pid})" in problem.what
     assert len(warnings(simulated)) == 1
     reload(simulated, missed)
     assert not problems(simulated)
@@ -114,4 +116,4 @@ def test_doctor_compares_only_if_the_project_names_its_release(simulated: Simula
     assert not warnings(simulated)
     configure(release="one")
     (warning,) = warnings(simulated)
-    assert "a release without a name runs in" in warning
+    assert "A release without a name runs in" in warning

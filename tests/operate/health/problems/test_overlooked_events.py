@@ -55,4 +55,4 @@ def test_a_removed_job_is_found_although_the_broker_lists_no_queues(
     monkeypatch.setattr(simulated.broker, "lists_queues", False)
     monkeypatch.setattr(simulated.broker, "queues", list)
     (problem,) = [problem for problem in ProblemFinder(simulated.broker).find() if problem.queue == "sms"]
-    assert "1 job waiting, and this application has no function for it" in problem.what
+    assert "1 job is waiting. This application has no function for the queue" in problem.what

@@ -70,12 +70,12 @@ def test_dead_letters_name_their_error_and_end_when_they_are_dropped(local: Proj
         publish(local, 14, 13, 14, 14)
         eventually(lambda: local.broker_figures(local.invites).dead == 4, consumer)
         output = check(local, "problems", local.invites).out
-        assert "every job fails" in output
-        assert "4 dead letters, with 2 different errors, one of them 3 times" in output
-        assert "most frequent error: KeyError: … [dead-letters]" in output
+        assert "Every job is failing" in output
+        assert "4 dead letters. They have 2 different errors. The most frequent occurred 3 times" in output
+        assert "Most frequent error: KeyError: … [dead-letters]" in output
         local.ok("dead", "drop", local.invites, "--all", "--yes")
         eventually(lambda: check(local, "problems", local.invites).status == 0, consumer)
-        assert "fails" not in local.command("doctor").out
+        assert "failing" not in local.command("doctor").out
 
 
 @pytest.mark.slow
@@ -84,9 +84,9 @@ def test_a_backlog_names_the_key_that_floods_it_only_in_private(local: Project) 
     edit(local, "workers", "    if event.team == 13:", "    import time; time.sleep(0.3)\n    if event.team == 13:")
     with consuming(local) as consumer:
         publish(local, *range(100, 1100))
-        eventually(lambda: "because one key floods it, with 100 %" in check(local, "queues").out, consumer)
+        eventually(lambda: "One key is flooding the queue, with 100 %" in check(local, "queues").out, consumer)
         assert "a@example.com" not in check(local).out
-        assert "that key is email=a@example.com" in local.command("doctor").out
+        assert "Key email=a@example.com is flooding" in local.command("doctor").out
 
 
 @pytest.mark.slow
@@ -95,10 +95,11 @@ def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Proj
     with consuming(local) as consumer:
         publish(local, *range(100, 300))
         eventually(lambda: local.broker_figures(local.invites).ready == 199, consumer)
-        eventually(lambda: "one key floods it" in check(local, "queues").out, consumer)
+        eventually(lambda: "One tenant has 199 jobs waiting" in check(local, "queues").out, consumer)
         assert f"postroom peek {local.invites}" in check(local).out
         page = first_page(local)
-        assert "199 jobs waiting" in page
+        assert "has 199 jobs waiting, and may start one job every minute." in page
+        assert "The queue is 3 hours behind" in page
         assert re.search(r"about 3 h[^<]* to clear", page)
         local.ok("purge_queue", local.invites, "--yes")
         assert check(local, "queues").status == 0
@@ -120,7 +121,7 @@ def test_a_job_that_two_deploys_cut_off_is_reported(project: Project) -> None:
             eventually(runs, consumer)
         assert ("[cut-off]" in check(project, "worker").out) is (times == 2)
     output = check(project).out
-    assert re.search(r"cut off the job \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", output)
+    assert re.search(r"interrupted job \w+ 2 times. .* only 100 ms, .* Set --grace to 300,", output)
 
 
 @pytest.mark.slow
@@ -139,12 +140,12 @@ def test_check_metrics_doctor_dashboard_and_alerts_show_the_same_problems(local:
         publish(local, *[7, 13, 7] * 10)
         eventually(lambda: local.empty(local.invites) and local.broker_figures(local.invites).delayed == 10, consumer)
         expected_texts = {
-            (local.invites, "often-failing"): "33 % of its attempts fail: 10 of 30",
+            (local.invites, "often-failing"): "33 % of attempts are failing. 10 of 30",
             (local.idle, "paused"): "for the migration",
         }
         check_lines = re.findall(r"^\w+: (\S+): (.*) \[([\w-]+)\]", check(local).out, re.MULTILINE)
         assert {(queue, state) for queue, _, state in check_lines} == set(expected_texts)
-        assert "error: ValueError: no team" in check(local, "worker").out
+        assert "Error: ValueError: no team" in check(local, "worker").out
         metric_labels = re.findall(
             r'^postroom_problem\{queue="(.*?)",state="(.*?)"', local.ok("metrics"), re.MULTILINE
         )
@@ -181,7 +182,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
     enqueue = "from postroom import job\n@job\ndef refund() -> None: ...\nrefund.enqueue()"
     assert forked.run(["-c", enqueue], project.folder, project.environment).returncode == 0
     project.environment["POSTROOM_ALERTS"] = webhook.address
-    description = "no worker serves it, 1 job waiting, and this application has no function for it"
+    description = "No worker is running for this queue. 1 job is waiting. This application has no function"
     with running(project, "process_queue", "--all") as consumer:
         eventually(lambda: project.broker_figures(project.invites).consumers == 1, consumer)
         eventually(lambda: f"PROBLEMS {level} - refund: {description}" in check(project).out, consumer)

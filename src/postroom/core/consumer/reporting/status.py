@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec import structs
 
+from postroom.base.formatting import describe_duration
 from postroom.base.policy.report import (
     MAX_RUNNING,
     ConsumerReport,
@@ -354,7 +355,7 @@ class StatusReporter:
         if self.stopping or queue.subscription.is_dropped:
             return ""
         if self._watchdog.is_starved(queue.name):
-            return "jobs wait for it, and none has come to it for a minute"
+            return "jobs are waiting, but the worker has received none for a minute"
         if queue.subscription.executors:
             return ""
         error_rows = queue.cannot_start.strip().splitlines()
@@ -363,7 +364,7 @@ class StatusReporter:
             return f"its executor does not start: {exception_line[:MAX_REASON_LENGTH]}"
         seconds = now - queue.subscription.unserved_since
         if seconds > START_TIMEOUT:
-            return f"its executor has not started for {seconds:.0f} s"
+            return f"its executor has not started for {describe_duration(seconds)}"
         return ""
 
     def _count_held_events(self, queue: QueueState) -> int:

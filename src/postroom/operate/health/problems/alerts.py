@@ -6,7 +6,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, with_cause
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import TypedStream
 from postroom.core.runtime.runtime import settings
@@ -33,7 +33,7 @@ def find_undelivered_alerts(broker: Broker) -> list[Problem]:
         return []
     if not is_configured and time.time() - record.at >= MAX_RECORD_AGE:
         return []
-    description = f"the latest alert was not delivered: {record.delivery_error}"
+    description = with_cause("The latest alert was not delivered.", record.delivery_error)
     return [
         Problem(
             level=Level.CRITICAL,

@@ -10,7 +10,7 @@ from postroom.base.formatting import NAMES_SHOWN, format_names, pluralize
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.base.policy.error_groups import without_details
 from postroom.base.problem import BACKLOGS, Problem, with_errors
-from postroom.operate.health.listing import REPORT_TIMEOUT
+from postroom.operate.health.check_texts import NO_ANSWER, describe_waiting
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY
 
 SEVERAL_QUEUES: Final = "several queues"
@@ -115,21 +115,18 @@ def _combine(cause: _SharedCause, members: Sequence[Problem]) -> Problem:
     state = worst_problem.state
     remedy = worst_problem.remedy
     if cause is _ABSENT_WORKER:
-        description = f"no worker serves {queue_list}, {pluralize(count, 'job')} waiting"
+        description = f"No worker is running for {queue_list}. {describe_waiting(count)}"
         remedy = "postroom worker"
         if len(queues) <= NAMES_SHOWN:
             remedy += " " + " ".join(queues)
         if any(member.state is CheckState.NO_CONSUMERS for member in members):
             state = CheckState.NO_CONSUMERS
     elif state is CheckState.NO_ANSWER:
-        description = (
-            f"a worker of {queue_list} has not answered within {REPORT_TIMEOUT:g} s, so it hangs or has lost the "
-            f"broker; {pluralize(count, 'job')} waiting"
-        )
+        description = f"{NO_ANSWER} This affects {queue_list}. {describe_waiting(count)}"
     elif cause.detail:
-        description = f"{cause.detail}; this affects {queue_list}"
+        description = f"{cause.detail} This affects {queue_list}."
     else:
-        description = f"this affects {queue_list}; for example {worst_problem.queue}: {worst_problem.what}"
+        description = f"{queue_list} have the same problem. For example, {worst_problem.queue}: {worst_problem.what}"
     common_traits = []
     for trait in worst_problem.common:
         if all(trait in member.common for member in members):

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from postroom.base.formatting import format_duration, pluralize
+from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.controls import Control
 from postroom.base.policy.delays import is_old_pause
@@ -13,7 +13,7 @@ from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.core.queues.roles import owning_queue
 from postroom.operate.events.audit import audit_entries
-from postroom.operate.health.check_texts import describe_key
+from postroom.operate.health.check_texts import describe_waiting, key_noun, with_key
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.limits import PAGE_SIZE, paused_keys, unused_controls
 
@@ -45,7 +45,8 @@ def find_control_problems(broker: Broker, states: Mapping[str, ListedQueue]) -> 
 
 def _make_unused_limits_problem(queue: str, controls: Sequence[Control]) -> Problem:
     description = (
-        f"its keys are declared differently now, so it ignores {_format_control_count(controls, 'run-time setting')}"
+        f"The queue ignores {_format_control_count(controls, 'run-time setting')}. Its keys are declared differently"
+        " now. Set the limits or pauses again for the new keys, and remove the unused ones."
     )
     return Problem(
         level=Level.WARNING,
@@ -65,22 +66,21 @@ def _find_old_pause(broker: Broker, pauses: Sequence[Control], waiting_events: i
     age = time.time() - oldest_pause.changed_at
     if not is_old_pause(age, waiting_events, oldest_age=None):
         return
-    pronoun = "it" if len(pauses) == 1 else "the first"
-    description = (
-        f"it has {_format_control_count(pauses, 'paused key')} with {pluralize(waiting_events, 'job')} waiting: "
-        f"{pronoun} was paused {format_duration(age)} ago{_describe_author(broker, oldest_pause)}"
-    )
-    yield Problem(
+    noun = key_noun(queue)
+    description = f"One {noun} was paused {describe_duration(age)} ago{_describe_author(broker, oldest_pause)}."
+    if len(pauses) > 1:
+        description += f" The queue has {_format_control_count(pauses, f'paused {noun}')}."
+    problem = Problem(
         level=Level.WARNING,
         state=CheckState.OLD_KEY_PAUSE,
         subject=queue,
-        what=description,
+        what=f"{description} {describe_waiting(waiting_events)}",
         remedy=f"postroom limits {queue}",
         queue=queue,
         count=waiting_events,
         since=oldest_pause.changed_at,
-        private=describe_key(oldest_pause.key),
     )
+    yield with_key(problem, oldest_pause.key)
 
 
 def _describe_author(broker: Broker, pause: Control) -> str:

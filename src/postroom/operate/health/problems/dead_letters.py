@@ -10,7 +10,7 @@ from postroom.base.formatting import first_line
 from postroom.base.policy.culprits import dominant_key
 from postroom.base.policy.error_groups import error_example, signature
 from postroom.base.policy.failures import MAX_ERRORS
-from postroom.base.problem import Problem, with_errors
+from postroom.base.problem import Problem, with_cause, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -74,18 +74,18 @@ class DeadLetterSummaries:
         try:
             summary = self._get_summary(problem.queue, problem.count)
         except BrokerError as error:
-            return structs.replace(problem, what=f"{problem.what}; they cannot be read: {first_line(str(error))}")
+            return problem.followed_by(with_cause("The dead letters cannot be read.", first_line(str(error))))
         description = problem.what
         if summary.names:
             names = ", ".join(f"{number:,} of {safe(name)}" for name, number in summary.names.most_common(MAX_NAMES))
             if len(summary.names) > MAX_NAMES:
                 names += " …"
-            description += f" ({names})"
+            description += f" By job: {names}."
         if len(summary.errors) > 1:
-            description += f", with {len(summary.errors):,} different errors"
+            description += f" They have {len(summary.errors):,} different errors."
             highest_count = max(summary.errors.values())
             if highest_count > 1:
-                description += f", one of them {highest_count:,} times"
+                description += f" The most frequent occurred {highest_count:,} times."
         unnamed_count = summary.errors.total() - summary.names.total()
         traits = {"name": dominant_key({**summary.names, "": unnamed_count}), "step": dominant_key(summary.steps)}
         common_traits = tuple((kind, value) for kind, value in traits.items() if value)

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.formatting import format_duration, pluralize
+from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.culprits import (
     ReleaseMinute,
@@ -36,7 +36,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.brokers.base import Broker
-from postroom.operate.health.check_texts import describe_failing_key, failures_command
+from postroom.operate.health.check_texts import failures_command, key_noun, with_failing_key
 from postroom.operate.health.listing import ListedQueue
 
 from .recent_metrics import RecentMetrics
@@ -101,12 +101,12 @@ def find_frequent_failures(state: ListedQueue) -> Iterator[Problem]:
         return
     total = attempts.consumed + attempts.failed
     description = (
-        f"{100 * attempts.failed / total:.0f} % of its attempts fail: "
-        f"{attempts.failed:,} of {total:,} in the last {format_duration(attempts.seconds)}"
+        f"{100 * attempts.failed / total:.0f} % of attempts are failing. "
+        f"{attempts.failed:,} of {total:,} failed in the last {describe_duration(attempts.seconds)}."
     )
     failing_key = find_often_failing_key(state.failures)
     if failing_key:
-        description += "; they all belong to one key, while other keys have lately succeeded"
+        description += f" One {key_noun(state.queue)} has all the failures. Others have succeeded recently."
     figures = state.figures_or_empty
     problem = Problem(
         level=Level.WARNING,
@@ -116,10 +116,9 @@ def find_frequent_failures(state: ListedQueue) -> Iterator[Problem]:
         remedy=failures_command(state.queue, figures.dead, figures.delayed),
         queue=state.queue,
         count=attempts.failed,
-        private=describe_failing_key(failing_key),
         quiet=attempts.quiet,
     )
-    yield with_errors(problem, attempts.errors)
+    yield with_errors(with_failing_key(problem, failing_key), attempts.errors)
 
 
 def find_outage(state: ListedQueue) -> Iterator[Problem]:
@@ -128,13 +127,13 @@ def find_outage(state: ListedQueue) -> Iterator[Problem]:
     if outage is None:
         return
     seconds = (outage.outage_seconds or 0.0) + outage.quiet
-    jobs = f"its jobs for {safe(outage.name)}" if outage.name else "its jobs"
+    jobs = f"Jobs for {safe(outage.name)}" if outage.name else "Jobs"
     figures = state.figures_or_empty
     problem = Problem(
         level=Level.CRITICAL if (outage.outage_seconds or 0.0) >= LONG_OUTAGE else Level.WARNING,
         state=CheckState.RETRYING,
         subject=state.queue,
-        what=f"{jobs} wait, because the service that they need has accepted none for {format_duration(seconds)}",
+        what=f"{jobs} are waiting for an outside service. It has accepted none for {describe_duration(seconds)}.",
         remedy=f"postroom peek {state.queue} --delayed",
         queue=state.queue,
         count=figures.ready + (figures.delayed or 0),
@@ -151,9 +150,11 @@ def find_endless_retries(state: ListedQueue) -> Iterator[Problem]:
     queue = state.queue
     worst_job = max(jobs, key=lambda retries: retries.count)
     has_own_name = worst_job.name not in ("", queue)
-    culprit = f"the job {safe(worst_job.name)}" if has_own_name else "its function"
-    duration = format_duration(worst_job.seconds)
-    description = f"{culprit} has raised Retry {worst_job.count:,} times in {duration}, and has not succeeded once"
+    culprit = f"The job {safe(worst_job.name)}" if has_own_name else "The queue's job"
+    duration = describe_duration(worst_job.seconds)
+    description = (
+        f"{culprit} keeps retrying without success. It has raised Retry {worst_job.count:,} times in {duration}."
+    )
     command = f"postroom peek {queue} --delayed"
     common_traits = (("name", worst_job.name),) if has_own_name else ()
     problem = Problem(
@@ -182,8 +183,8 @@ def find_caught_step_failures(
         return
     step, failure_count, flow_count = step_failures
     description = (
-        f"the step {safe(step)} has failed in {failure_count:,} of the last {flow_count:,} flows, "
-        "which have caught the error"
+        f"The step {safe(step)} has failed in {failure_count:,} of the last {flow_count:,} flows. "
+        "The flows caught the error."
     )
     command = f"postroom search --queue {queue} --outcome failed"
     yield Problem(
@@ -209,11 +210,11 @@ def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Releas
     if not common_traits:
         return problem
     location = ", ".join(_TRAIT_PHRASES[kind].format(safe(value)) for kind, value in common_traits.items())
-    description = f"{problem.what}; the failures are concentrated {location}"
+    problem = problem.followed_by(f"The failures are concentrated {location}.")
     remedy = problem.remedy
     if "step" in common_traits:  # a flow's delayed events may only sleep, and a caught failure leaves no retry
         remedy = failures_command(state.queue, state.figures_or_empty.dead, delayed=0)
-    return structs.replace(problem, what=description, remedy=remedy, common=tuple(common_traits.items()))
+    return structs.replace(problem, remedy=remedy, common=tuple(common_traits.items()))
 
 
 def find_expiries(state: ListedQueue) -> Iterator[Problem]:
@@ -229,10 +230,10 @@ def find_expiries(state: ListedQueue) -> Iterator[Problem]:
     count = counts_by_name.total()
     latest_age = min(expiries.quiet for expiries in expiry_reports)
     description = (
-        f"{pluralize(count, 'job')} expired without having run, the latest {format_duration(latest_age)} ago"
+        f"{pluralize(count, 'job')} expired without running. The latest expired {describe_duration(latest_age)} ago."
     )
     if name and name != queue:
-        description += f" ({counts_by_name[name]:,} of {safe(name)})"
+        description += f" The job {safe(name)} accounts for {counts_by_name[name]:,} of them."
     command = f"postroom search --queue {queue} --outcome dropped"
     common_traits = (("name", name),) if name else ()
     yield Problem(

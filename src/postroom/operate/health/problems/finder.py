@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
-from postroom.base.problem import BACKLOGS, Problem, headline
+from postroom.base.problem import BACKLOGS, Problem, broker_problem, headline, with_cause
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
@@ -88,15 +88,7 @@ class ProblemFinder:
             problems += self.find_missing_queues(listing)
             problems += self._find_in_former_queues(listing)
         except PostroomError as error:
-            problems.append(
-                Problem(
-                    level=Level.CRITICAL,
-                    state=CheckState.NO_BROKER,
-                    subject="broker",
-                    what=str(error),
-                    remedy="postroom doctor",
-                )
-            )
+            problems.append(broker_problem(str(error)))
         with _report_read_error("outbox", problems):
             if sources():
                 statuses = service_checks.check_outbox([], service_checks.OUTBOX_BOUNDS).statuses
@@ -154,7 +146,7 @@ class ProblemFinder:
                     level=Level.CRITICAL,
                     state=CheckState.NO_ANSWER,
                     subject=subject,
-                    what=listing.report_error,
+                    what=with_cause("The workers cannot be asked for their status.", listing.report_error),
                     remedy="postroom doctor",
                 )
             )
@@ -326,7 +318,9 @@ def _report_read_error(source: str, problems: list[Problem]) -> Iterator[None]:
     try:
         yield
     except PostroomError as error:
-        description = f"this cannot be read, so problems may be missing: {first_line(str(error))}"
+        description = with_cause(
+            f"Postroom could not check the {source}. Problems may be missing.", first_line(str(error))
+        )
         problems.append(
             Problem(
                 level=Level.UNKNOWN,

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from postroom.base.formatting import format_duration, pluralize
+from postroom.base.formatting import count_with_verb, describe_duration
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import overdue_waits, usual_wait
 from postroom.base.problem import Problem
@@ -59,15 +59,15 @@ def _find_in_queue(queue: str, flow_rows: FlowRows) -> Iterator[Problem]:
     longest_wait = max(overdue_by_kind[worst_kind])
 
     description = (
-        f"{pluralize(overdue_count, 'flow')} waiting for {safe(_describe_wait(worst_kind))} "
-        f"for up to {format_duration(longest_wait)}, "
-        f"although that usually takes at most {format_duration(usual_waits[worst_kind])}"
+        f"{count_with_verb(overdue_count, 'flow')} waiting too long for {safe(_describe_wait(worst_kind))}."
+        f" The longest wait is {describe_duration(longest_wait)},"
+        f" and it usually takes at most {describe_duration(usual_waits[worst_kind])}."
     )
     if len(rows) == MAX_READ:
-        description = f"at least {description}"
+        description = f"At least {description}"
     younger_count = len(ages_by_kind[worst_kind]) - overdue_count
     if younger_count:
-        description += f"; {younger_count:,} more began to wait for it later"
+        description += f" {younger_count:,} more began to wait for it later."
     yield Problem(
         level=Level.WARNING,
         state=CheckState.FLOWS_WAITING,

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from postroom.base.formatting import format_names, pluralize
+from postroom.base.formatting import describe_duration, format_names, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.releases import ROLLOUT_SECONDS, find_lasting_difference
 from postroom.base.policy.report import ConsumerReport, OldCode, find_other_project
@@ -30,7 +30,8 @@ def find_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
     if not consumers:
         return
     description = (
-        f"a reload has left {pluralize(len(consumers), 'worker')} on the old code: {format_names(sorted(consumers))}"
+        f"A reload has left {pluralize(len(consumers), 'worker')} on the old code."
+        f" This affects: {format_names(sorted(consumers))}."
     )
     since = time.time() - max(old_code.seconds for old_code in consumers.values())
     problem = Problem(
@@ -54,7 +55,10 @@ def find_missed_deploy(states: Iterable[ListedQueue]) -> Iterator[Problem]:
         level=Level.WARNING,
         state=CheckState.OLD_CODE,
         subject=RELEASES_SUBJECT,
-        what=f"workers have differed for {ROLLOUT_SECONDS / 60:g} minutes or more: {describe_releases(reports)}",
+        what=(
+            f"Workers have run different releases for at least {describe_duration(ROLLOUT_SECONDS)}."
+            f" {describe_releases(reports)} Reload or restart the workers that the deploy missed."
+        ),
         remedy=OLD_CODE_REMEDY,
         count=len({report.consumer for report in reports}),
     )
@@ -76,12 +80,12 @@ def comparable_reports(states: Iterable[ListedQueue]) -> list[ConsumerReport]:
 
 
 def describe_releases(reports: Iterable[ConsumerReport]) -> str:
-    """Returns a phrase with each release and its consumers."""
+    """Returns a sentence for each release, with its consumers."""
     consumers: dict[str, set[str]] = {}
     for report in reports:
         consumers.setdefault(report.release, set()).add(report.consumer)
-    phrases = []
+    sentences = []
     for release, names in sorted(consumers.items()):
-        label = f"release {safe(release)}" if release else "a release without a name"
-        phrases.append(f"{label} runs in {format_names(sorted(names))}")
-    return "; ".join(phrases)
+        label = f"Release {safe(release)}" if release else "A release without a name"
+        sentences.append(f"{label} runs in {format_names(sorted(names))}.")
+    return " ".join(sentences)

@@ -48,7 +48,9 @@ def _find_suspects(states: Iterable[ListedQueue], get_thresholds: ThresholdLooku
 
 def _make_problem(state: ListedQueue) -> Problem:
     count = backlog(state.figures_or_empty.ready, state.reports)
-    description = f"the broker has {pluralize(count, 'job')} ready, but its workers find it empty: restart them"
+    description = (
+        f"The workers find the queue empty, but the broker has {pluralize(count, 'job')} ready. Restart the workers."
+    )
     level = level_without_worker(state)
     return Problem(
         level=level,

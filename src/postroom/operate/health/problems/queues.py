@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.bottlenecks import describe_bottleneck
-from postroom.base.formatting import format_duration, format_rate, pluralize, with_name
+from postroom.base.formatting import describe_duration, format_rate, pluralize, with_name
 from postroom.base.policy import cut_offs
 from postroom.base.policy.backlog import (
     FLOOD_SHARE,
@@ -45,7 +45,13 @@ from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.attempt import values_of
 from postroom.core.runtime.runtime import current
 from postroom.operate.events.audit import AuditEntry
-from postroom.operate.health.check_texts import describe_key, describe_occupant
+from postroom.operate.health.check_texts import (
+    PAUSED_HEADLINE,
+    describe_occupant,
+    describe_waiting,
+    key_noun,
+    with_key,
+)
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge_queue, level_without_worker
 
@@ -67,7 +73,7 @@ def find_abandoned_queue(state: ListedQueue) -> Iterator[Problem]:
     for problem in judge_queue(state, CheckThresholds()):
         if problem.state is CheckState.NO_CONSUMERS:
             description = (
-                f"{problem.what}, and this application has no function for it in a module that workers import"
+                f"{problem.what} This application has no function for the queue in a module that workers import."
             )
             yield structs.replace(
                 problem, level=level_without_worker(state), what=description, remedy=WITHOUT_WORKER_REMEDY
@@ -81,14 +87,16 @@ def explain_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None
     age = None
     if pause is not None:
         age = time.time() - pause.at
-        reason = f' ("{pause.reason}")' if pause.reason else ", without giving a reason"
-        description = f"{problem.what}: {pause.who} paused it {format_duration(age)} ago{reason}"
+        reason = f'The reason was "{pause.reason}".' if pause.reason else "No reason was given."
+        headline = f"The queue was paused {describe_duration(age)} ago by {pause.who}. {reason}"
+        description = problem.what.replace(PAUSED_HEADLINE, headline)
         problem = structs.replace(problem, what=description, since=pause.at)
     if not is_old_pause(age, problem.count, state.figures.oldest):
         return problem
     description = problem.what
     if pause is None:
-        description += f", the oldest for {format_duration(state.figures.oldest)}; who paused it is not known"
+        description += f" The oldest has waited for {describe_duration(state.figures.oldest or 0)}."
+        description += " Postroom does not know who paused the queue."
     return structs.replace(problem, state=CheckState.OLD_PAUSE, what=description)
 
 
@@ -102,7 +110,9 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
     keys = _find_frequent_keys(state, reports, sample)
     causes = find_backlog_causes(figures.ready, figures.oldest, reports, keys, minutes, time.time())
 
-    reasons = _describe_causes(causes, consumer_count=len(reports))
+    limit = binding_limit(figures.ready, reports)
+    noun = key_noun(state.queue)
+    reasons = _describe_causes(causes, noun, consumer_count=len(reports))
     command = problem.remedy
     if causes.slowdown:
         command = f"postroom running {state.queue}"
@@ -114,36 +124,37 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
         common_traits["occupied_by"] = occupant.queue
     if causes.usual_rate is not None or not reasons:
         reasons.append(_describe_past_burst(broker, state) or _describe_arrivals(causes, reports))
-    description = f"{problem.what}, because {', and '.join(reasons)}"
 
     job_share = _find_flooding_job(reports, sample)
     if job_share and job_share.key != state.queue:
-        description += f"; {job_share.events:,} of the next {job_share.total:,} jobs are {safe(job_share.key)}"
+        reasons.append(f"{job_share.events:,} of the next {job_share.total:,} jobs are {safe(job_share.key)}.")
         common_traits["name"] = job_share.key
 
-    limit = binding_limit(figures.ready, reports)
+    headline, _, numbers = problem.what.partition(". ")
     if limit is not None:
-        description += f"; more workers would not help, because it is limited to {_describe_limits(limit)}"
+        if limit.most is None:
+            reasons.append(f"The queue may {_describe_limits(limit)}.")
+        elif causes.flood and causes.flood.key == limit.key:
+            reasons[0] = f"One {noun} has {pluralize(limit.most)} waiting, and may {_describe_limits(limit)}."
+            numbers = numbers.removeprefix(f"{describe_waiting(limit.most)} ")  # if all jobs are that key's
+        else:
+            reasons.append(f"The {noun} that is furthest behind may {_describe_limits(limit)}.")
+        reasons.append("More workers would not help.")
         command = f"postroom running {state.queue}"
     elif not occupant:
-        bottleneck = describe_bottleneck(reports)
-        if bottleneck:
-            description += f"; {bottleneck}"
+        reasons += _describe_slots(reports)
 
-    private_note = ""
     if causes.flood:
-        private_note = describe_key(causes.flood.key)
         command = f"postroom peek {state.queue}"
         if state.put_off > figures.ready:
             command += " --delayed"
-    return structs.replace(
-        problem,
-        what=description,
-        remedy=command,
-        since=causes.since,
-        private=private_note,
-        common=tuple(common_traits.items()),
+    description = f"{headline}. {' '.join(reasons)} {numbers}"
+    problem = structs.replace(
+        problem, what=description, remedy=command, since=causes.since, common=tuple(common_traits.items())
     )
+    if causes.flood:
+        return with_key(problem, causes.flood.key)
+    return problem
 
 
 def _find_frequent_keys(
@@ -188,28 +199,32 @@ def _find_flooding_job(reports: Sequence[ConsumerReport], sample: Sequence[Messa
     return None
 
 
-def _describe_causes(causes: BacklogCauses, consumer_count: int) -> list[str]:
+def _describe_causes(causes: BacklogCauses, noun: str, consumer_count: int) -> list[str]:
+    """Returns a sentence for each cause, beginning with a flood. ``noun`` is what the queue's keys are called."""
     reasons = []
     if causes.flood:
         percent = 100 * causes.flood.events / causes.flood.total
-        reasons.append(f"one key floods it, with {percent:.0f} % of the next jobs")
+        reasons.append(f"One {noun} is flooding the queue, with {percent:.0f} % of the next jobs.")
     if causes.slowdown:
         reasons.append(_describe_slowdown(causes.slowdown))
     if causes.usual_consumers:
-        reasons.append(f"it has fewer workers, {consumer_count} instead of {causes.usual_consumers}")
+        reasons.append(f"The queue has {pluralize(consumer_count, 'worker')} instead of {causes.usual_consumers}.")
     return reasons
 
 
 def _describe_limits(limit: LimitReport) -> str:
     limits = []
     if limit.at_once:
-        limits.append(f"{limit.at_once:,} at a time")
+        limits.append(f"run {pluralize(limit.at_once)} at a time")
     if limit.interval:
-        limits.append(f"a start every {format_duration(limit.interval)}")
-    description = " and ".join(limits)
-    if limit.most is not None:
-        description += " for the key that takes longest"
-    return description
+        limits.append(f"start one job every {describe_duration(limit.interval).removeprefix('1 ')}")
+    return " and ".join(limits)
+
+
+def _describe_slots(reports: Sequence[ConsumerReport]) -> list[str]:
+    """Returns the sentences that say why the queue runs no more jobs at a time, and what changes that."""
+    clauses = describe_bottleneck(reports).replace("it ", "the queue ", 1).split(": ", 1)
+    return [f"{clause[0].upper()}{clause[1:]}." for clause in clauses if clause]
 
 
 def _describe_past_burst(broker: Broker, state: ListedQueue) -> str:
@@ -232,21 +247,18 @@ def _describe_past_burst(broker: Broker, state: ListedQueue) -> str:
     # A pause of a few usual intervals does not mean that the burst is over.
     if newest_age < max(BURST_OVER, BURST_OVER_INTERVALS * burst_length / len(ages)):
         return ""
-    duration = format_duration(max(burst_length, 1.0))
-    return f"they were enqueued in a burst of {duration}, which ended {format_duration(newest_age)} ago"
+    duration = describe_duration(max(burst_length, 1.0))
+    return f"The jobs arrived in a burst of {duration}, which ended {describe_duration(newest_age)} ago."
 
 
 def _describe_arrivals(causes: BacklogCauses, reports: Sequence[ConsumerReport]) -> str:
-    period = f"in the last {format_duration(time.time() - causes.since)}"
+    period = f"In the last {describe_duration(time.time() - causes.since)}"
     if causes.usual_rate is not None:
         arrival_rate, usual_rate = _format_rates(causes.arriving, causes.usual_rate)
-        return (
-            f"more jobs than usual have arrived {period}, "
-            f"an estimated {arrival_rate} on average instead of {usual_rate}"
-        )
-    capacity = "its limits allow" if any(report.limited for report in reports) else "its workers finish"
+        return f"More jobs than usual are arriving. {period}, about {arrival_rate} arrived instead of {usual_rate}."
+    capacity = "the limits allow" if any(report.limited for report in reports) else "the workers finish"
     arrival_rate, finish_rate = _format_rates(causes.arriving, causes.finishing)
-    return f"more jobs have arrived {period} (an estimated {arrival_rate} on average) than {capacity} ({finish_rate})"
+    return f"Too many jobs have arrived. {period}, about {arrival_rate} arrived, but {capacity} {finish_rate}."
 
 
 def _release_trait(slowdown: Slowdown | None) -> tuple[tuple[str, str], ...]:
@@ -298,15 +310,14 @@ def with_slowdown(problem: Problem, minutes: Sequence[Minute]) -> Problem:
     slowdown = measure_slowdown(minutes, latest_minute.mean, latest_minute.release)
     if slowdown is None:
         return problem
-    description = f"{problem.what}; {_describe_slowdown(slowdown)}"
-    return structs.replace(problem, what=description, common=problem.common + _release_trait(slowdown))
+    problem = problem.followed_by(_describe_slowdown(slowdown))
+    return structs.replace(problem, common=problem.common + _release_trait(slowdown))
 
 
 def _describe_slowdown(slowdown: Slowdown) -> str:
-    mean = f"{slowdown.mean:,.1f} s" if slowdown.mean >= 1 else format_duration(slowdown.mean)
     onset = f"since release {safe(slowdown.release)}" if slowdown.release else "than before"
     factor = f"{slowdown.mean / slowdown.usual:,.0f} times as long as usual"
-    return f"it is slower {onset}: its jobs take {mean} each, {factor}"
+    return f"Jobs are slower {onset}. Each takes {describe_duration(slowdown.mean)}, {factor}."
 
 
 def find_cut_offs(state: ListedQueue, recorded_cut_offs: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
@@ -318,15 +329,16 @@ def find_cut_offs(state: ListedQueue, recorded_cut_offs: Sequence[cut_offs.CutOf
     last_cut_off = repeated_cut_offs[-1]
     longest_run = max(cut_off.seconds for cut_off in repeated_cut_offs)
     event = with_name(last_cut_off.event, last_cut_off.name)
-    jobs = f"the job {event}"
+    jobs = f"job {event}"
     if first_cut_off.event != last_cut_off.event:
-        jobs = f"its jobs, most recently {event},"
-    advised_grace = "the seconds that it needs"
+        jobs = f"jobs, most recently {event},"
+    advised_grace = "the number of seconds that the job needs"
     if last_cut_off.limit:
-        advised_grace = f"{math.ceil(last_cut_off.limit)}, its time limit"
+        advised_grace = f"{math.ceil(last_cut_off.limit)}, the job's timeout"
     description = (
-        f"deploys have cut off {jobs} {len(repeated_cut_offs)} times, after up to {format_duration(longest_run)} "
-        f"of run time, because the grace period is only {last_cut_off.grace:g} s: set --grace to {advised_grace}"
+        f"Deploys have interrupted {jobs} {len(repeated_cut_offs)} times."
+        f" The grace period is only {describe_duration(last_cut_off.grace)},"
+        f" and the longest run had taken {describe_duration(longest_run)}. Set --grace to {advised_grace}."
     )
     yield Problem(
         level=Level.WARNING,
@@ -382,13 +394,13 @@ def _make_memory_problem(executor: _GrowingExecutor) -> Problem:
     megabytes = (process.memory or 0) / 1e6
     megabytes_per_minute = 60 * process.growth / 1e6
     description = (
-        f"the memory of executor {process.pid} grows by {megabytes_per_minute:,.1f} MB a minute {activity}, "
-        f"and is {megabytes:,.0f} MB now, in {executor.consumer}"
+        f"A worker's memory keeps growing. Process {process.pid} grows by {megabytes_per_minute:,.1f} MB a minute"
+        f" {activity}. It now uses {megabytes:,.0f} MB, and belongs to the {executor.consumer}."
     )
     suspects = process.suspects or queues
     leaking_queue = suspects[0] if len(suspects) == 1 else ""
     if leaking_queue and len(queues) > 1:  # The subject names a queue that may be innocent.
-        description = f"the jobs of {leaking_queue} probably leak: {description}"
+        description = f"The jobs of {leaking_queue} probably leak memory. {description}"
     return Problem(
         level=Level.WARNING,
         state=CheckState.MEMORY_GROWS,

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from msgspec import Struct
 
-from postroom.base.formatting import first_line, format_duration
+from postroom.base.formatting import describe_duration, first_line
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import SCHEDULE_LATE
 from postroom.base.policy.error_groups import signature
@@ -19,7 +19,7 @@ from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, 
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
-from postroom.operate.health.check_texts import describe_running
+from postroom.operate.health.check_texts import describe_failed_attempts, describe_running
 from postroom.operate.health.listing import ListedQueue
 
 PUBLISHER_QUEUE = "schedules"
@@ -72,7 +72,9 @@ def find_schedule_problems(snapshot: ScheduleSnapshot, states: Mapping[str, List
         if plan.name is not None and plan.next is None:  # somebody has disabled it
             continue
         if plan.problem:
-            description = f"it ({safe(plan.schedule)}) cannot enqueue its jobs in the queue {safe(plan.queue)}"
+            description = (
+                f"The schedule ({safe(plan.schedule)}) cannot enqueue its jobs in the queue {safe(plan.queue)}."
+            )
             problem = Problem(
                 level=Level.CRITICAL,
                 state=CheckState.SCHEDULE_BROKEN,
@@ -96,8 +98,7 @@ def _check_declared_schedule(state: ListedQueue, schedule: str, snapshot: Schedu
     attempts = sum(failure.attempts for failure in failures)
     if attempts >= MANY_FAILURES:
         latest_failure = failures[0]
-        description = f"its schedule ({schedule}) is broken: the last {attempts} attempts failed"
-        description += f", the latest with {latest_failure.error}"
+        description = f"The scheduled job ({schedule}) keeps failing. {describe_failed_attempts(failures)}"
         command = f"postroom peek {queue} --delayed"
         if latest_failure.fate == "buried":
             command = f"postroom dead list {queue}"
@@ -124,16 +125,15 @@ def _check_lateness(
     if delay <= SCHEDULE_LATE:
         return
     if state is not None and state.running is not None:
-        cause = f"its function is busy or hangs: {describe_running(state.running)}"
+        cause = f"An earlier job is still running, and may be stuck. {describe_running(state.running)}"
         command = f"postroom running {queue}"
     elif state is not None and not state.figures_or_empty.consumers:
-        cause = f"no worker serves {queue}"
+        cause = f"No worker is running for the queue {queue}."
         command = f"postroom worker {queue}"
     else:
-        cause = "no worker enqueues it; they may have older code"
+        cause = "No worker has enqueued its job. The workers may run older code."
         command = "postroom schedule"
-    description = f"its schedule ({schedule})" if subject == queue else f"it ({schedule})"
-    description += f" is {format_duration(delay)} late, because {cause}"
+    description = f"The schedule ({schedule}) is {describe_duration(delay)} late. {cause}"
     yield Problem(
         level=Level.WARNING,
         state=CheckState.SCHEDULE_LATE,
