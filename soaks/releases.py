@@ -99,8 +99,11 @@ STATE_WORDS = {
     r"^(ok +queue .*, 1) consumer$": r"\1 worker",
     r"^(… retried \d+) event\b": r"\1 job",
     r"^published(?=  +…$)": "enqueued",
+    r"; see: (?=postroom dead show )": ". It is not retried unless you requeue it. For details, run: ",
+    r"(is a dead letter: .*); …$": r"\1. …",
+    r"(has run for … s of its \d+ s)$": r"\1 timeout, …",
 }
-"""Patterns of the output that says "job" or the dashboard's word for a state since 0.5, and their replacements."""
+"""Patterns of output that has been reworded since several releases showed it, and their replacements."""
 
 
 def run(short: bool = False, row: str | None = None) -> Result:

@@ -200,7 +200,7 @@ def test_a_batch_class_that_does_not_choose_gets_one_warning(postroom, caplog, c
     assert Mails.sent == [1]
     assert len(caplog.messages) == warnings
     for message in caplog.messages:
-        assert "Mails runs again in halves, so the mails that it had sent are sent again" in message
+        assert "Mails runs again in halves, so the emails that it had sent are sent again" in message
         assert "retry_failed_batches = False" in message
         assert "retry_failed_batches = True" in message
 

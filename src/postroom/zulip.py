@@ -224,9 +224,9 @@ def _declare_failed_batches(queue_name: str, processor_class: type[LoopQueueProc
     elif processor_class.retry_failed_batches is not True and processor_class not in _warned_classes:
         _warned_classes.add(processor_class)
         log.warning(
-            "queue %r: unlike in Zulip, a failed batch of %s runs again in halves, so the mails that it had sent are "
-            "sent again; set retry_failed_batches = False on the class to keep the batch as dead letters instead, or "
-            "retry_failed_batches = True if repeating its work is harmless",
+            "queue %r: unlike in Zulip, a failed batch of %s runs again in halves, so the emails that it had sent "
+            "are sent again. To keep the batch as dead letters instead, set retry_failed_batches = False on the "
+            "class. If repeating its work is harmless, set retry_failed_batches = True",
             queue_name,
             processor_class.__qualname__,
         )

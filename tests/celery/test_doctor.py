@@ -90,7 +90,7 @@ def test_what_cannot_work_is_reported(caller):
     for words in (*serious, "type headers", "heartbeat_sent", "Flower", "from Redis", "worker_prefetch_multiplier"):
         assert words in caller.log(doctor)
     assert "without task_default_priority" in caller.log(doctor)
-    logged = (*serious, "heartbeat_sent", "Flower", "without effect here: worker_prefetch_multiplier")
+    logged = (*serious, "heartbeat_sent", "Flower", "no effect under Postroom: worker_prefetch_multiplier")
     caller.until(lambda: all(words in caller.log(consumer) for words in logged))
     assert "secret" not in caller.log()
 

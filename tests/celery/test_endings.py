@@ -209,7 +209,7 @@ def test_a_task_whose_result_cannot_be_stored_gets_no_errback_after_its_callback
     (simulated.folder / "backend-down").touch()
     tasks.linked("a").delay()
     tasks.consumer()
-    simulated.until(lambda: "is not buried yet" in simulated.log())
+    simulated.until(lambda: "is not a dead letter yet" in simulated.log())
     (simulated.folder / "backend-down").unlink()
     tasks.finish()
     assert tasks.story("a") == ["begin", "ResultNotStored", "callback"]

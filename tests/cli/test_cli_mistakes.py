@@ -91,7 +91,7 @@ def test_a_new_file_that_nobody_has_named_is_named(local: Project) -> None:
     del local.environment["POSTROOM_BROKER"]
     file = local.folder / "postroom.db"
     result = local.command("publish", local.idle, "1")
-    assert result.err == f"postroom: no setting names the broker: this is the new file {file}\n"
+    assert result.err == f"postroom: no setting names the broker, so this command uses the new file {file}\n"
     assert local.ok("publish", local.idle, "1")
 
 

@@ -45,7 +45,8 @@ def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
         process.kill()
     assert process.returncode == 0, err
     assert "Traceback" not in err
-    assert err.count(f"no handler here for {local.idle}: handlers are found in the jobs.py") == 1
+    assert err.count(f"this worker does not run {local.idle}, because it found no job or worker class") == 1
+    assert "Postroom looks for them in the jobs.py" in err
 
 
 @pytest.mark.slow
@@ -55,7 +56,7 @@ def test_wrong_arguments_get_an_error_with_advice(local: Project) -> None:
     assert f"did you mean '{local.invites}'?" in unknown.err
     idle = local.command("process_queue", "--queue", local.idle)
     assert idle.status == 1
-    assert f"no handler here for {local.idle}: handlers are found in the jobs.py" in idle.err
+    assert f"no job or worker class was found for {local.idle}. Postroom looks for them in the jobs.py" in idle.err
     assert local.command("process_queue").status == 2
     assert local.command("process_queue", "--all", "--grace", "-1").status == 2
     memory = local.command("process_queue", "--all", "--broker", "memory://")

@@ -175,7 +175,7 @@ def test_the_queue_of_a_renamed_job_is_found_and_removed(project: Project) -> No
     assert "ada@example.com" in project.ok("peek", old)
     assert "--yes" in project.command("purge_queue", old, "--remove").err
     refused = project.on_terminal("purge_queue", old, "--remove", typed="n\n")
-    assert f"Remove {old} with 1 job and 0 dead letters, for good?" in refused.out
+    assert f"Remove {old} with 1 job and 0 dead letters permanently?" in refused.out
     assert project.figures(old)["ready"] == 1
     project.ok("purge_queue", old, "--remove", "--yes")
     assert "there is no queue" in project.command("queues", old).err
@@ -283,7 +283,7 @@ def test_all_dead_letters_about_a_person_are_found_and_dropped(local: Project) -
     assert len(local.ok("dead", "list", local.idle, "--payload", "Ada@example.com", "--json").splitlines()) == 1
     assert "which queue?" in local.command("dead", "drop", "--all", "--yes").err
     asked = local.on_terminal("dead", "drop", "--payload", "ada@example.com", typed="n\n").out
-    assert "2 dead letters with 'ada@example.com' will be gone" in asked
+    assert "2 dead letters with 'ada@example.com' will be deleted permanently" in asked
     assert "must be a whole value" in local.command("dead", "drop", "--payload", "example.com", "--yes").err
     dropped = local.ok("dead", "drop", "--payload", "ada@example.com", "--yes")
     assert dropped == "2 dead letters of all queues dropped\n"

@@ -386,4 +386,5 @@ def test_a_worker_does_not_run_again_because_its_user_cannot_be_notified(
 
     postroom.drain()
     assert read == [Note("hello")]
-    assert "users were not told that their events are done (7:a): the broker is away" in caplog.text
+    assert "users were not told that their jobs are done (7:a)" in caplog.text
+    assert "Reason: the broker is away" in caplog.text

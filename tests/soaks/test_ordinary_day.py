@@ -64,7 +64,7 @@ def test_the_checker_accepts_a_second_run_only_after_a_grace_period():
 
 
 def test_the_checker_accepts_a_suspicion_only_of_a_job_that_was_killed():
-    suspicions = ["mail a is suspected of causing a crash, and now runs alone"]
+    suspicions = ["mail a is suspected of causing a crash, because its process crashed in an earlier attempt"]
     done = first_attempt(began=EVENT_DUE, ended=EVENT_DUE + 1)
     killed = first_attempt(began=EVENT_DUE, ended=EVENT_DUE + 1, outcome="killed")
     assert violated_rules(done, suspicions=suspicions) == ["suspects"]

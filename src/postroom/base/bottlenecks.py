@@ -25,20 +25,23 @@ _REASONS: Final[dict[str, tuple[str, list[Remedy]]]] = {
     Bottleneck.DECLARED: ("as declared", [_raise_size_or_add_worker]),
     Bottleneck.PROCESS_QUEUE: ("the default of process_queue", ["start postroom worker instead, which sizes itself"]),
     Bottleneck.POOL: ("which fills the pool", ["raise --processes or --threads"]),
-    Bottleneck.STARTING: ("and gets more as long as that does not slow its jobs down", [advice.fix_size]),
+    Bottleneck.STARTING: ("and runs more as long as that does not slow its jobs down", [advice.fix_size]),
     Bottleneck.SLOWER: ("because higher concurrency slowed its jobs down", [advice.limit_load, advice.fix_size]),
-    Bottleneck.UNPROVEN: ("until enough jobs have ended to know their memory", [advice.fix_size]),
-    Bottleneck.THREADS: ("its share of what one worker can run", ["start another, where cores are free"]),
+    Bottleneck.UNPROVEN: ("until enough jobs have ended to show how much memory they need", [advice.fix_size]),
+    Bottleneck.THREADS: (
+        "its share of what one worker can run",
+        ["start another worker on a machine with free cores"],
+    ),
     Bottleneck.PROCESSES: ("each in a process of its own", [advice.fix_processes, "start another worker"]),
-    Bottleneck.CEILING: ("which is its ceiling", [advice.raise_ceiling, _raise_default_ceiling]),
+    Bottleneck.CEILING: ("which is its maximum", [advice.raise_ceiling, _raise_default_ceiling]),
     Bottleneck.CORES: ("which keeps all cores busy", ["give the worker more cores", "start one on another machine"]),
     Bottleneck.MEMORY: (
         "because memory is short",
-        ["give the worker more", "correct it with --memory", advice.fix_size],
+        ["give the worker more", "set its budget with --memory", advice.fix_size],
     ),
     Bottleneck.CONNECTIONS: (
-        "to leave the database to web requests",
-        ["give it more connections", "pass --connections"],
+        "to leave database connections for web requests",
+        ["give the database more connections", "pass --connections"],
     ),
     Bottleneck.UNBOUND: (
         "because the worker cannot tell which jobs use your database",
@@ -58,7 +61,7 @@ _INTRODUCTIONS: Final[dict[str, str]] = {
     Bottleneck.SLOWER: "to declare what their service can take, ",
     Bottleneck.NEW_FAILURES: "to declare what their service can take, ",
     Bottleneck.SQLITE: "if it writes little, ",
-    Bottleneck.FAILURES: "if a partner refuses them, ",
+    Bottleneck.FAILURES: "if another service refuses them, ",
 }
 """What precedes the remedies."""
 
@@ -88,12 +91,12 @@ def describe_bottleneck(reports: Iterable[ConsumerReport]) -> str:
 def explain(bottleneck: str, queue: QueueTraits, slots: int) -> str:
     """Returns a clause that says why a queue has only so many slots."""
     reason = _OTHER_REASONS.get((bottleneck, queue.declared_by)) or _reason_with_remedies(bottleneck, queue)
-    return f"it has {pluralize(slots, 'slot')}, {reason}"
+    return f"it runs {pluralize(slots, 'job')} at a time, {reason}"
 
 
 def explain_excess_memory(queue: QueueTraits, running_jobs: int) -> str:
     """Returns a clause that says what to do about a queue whose jobs exceed the worker's memory."""
-    remedies: list[Remedy] = ["give the worker more memory", "correct it with --memory"]
+    remedies: list[Remedy] = ["give the worker more memory", "set its budget with --memory"]
     if running_jobs > 1:
         remedies.insert(0, advice.lower_size)
     return _list_remedies(remedies, queue)

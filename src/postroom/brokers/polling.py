@@ -43,7 +43,7 @@ class PollingReader:
         except BrokerError as error:
             if self.lost_since is None:
                 self.lost_since = time.monotonic()
-                logging.getLogger("postroom").warning("%s; trying again until it succeeds", error)
+                logging.getLogger("postroom").warning("%s. Postroom keeps trying again until it succeeds", error)
             return ()
         self.lost_since = None
         return entries

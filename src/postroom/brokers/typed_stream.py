@@ -125,7 +125,12 @@ class TypedStream(Generic[T]):
             return self._decode(entry.message.body)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             if not self._has_warned:
-                log.warning("%s has entries that this version of Postroom cannot read: %s", self.name, error)
+                log.warning(
+                    "%s has entries that this version of Postroom cannot read, so it skips them. If a newer version "
+                    "wrote them, upgrade this process too. Reason: %s",
+                    self.name,
+                    error,
+                )
             self._has_warned = True
             return None
 

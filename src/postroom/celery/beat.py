@@ -133,15 +133,15 @@ class Beat(Extension):
         signals.beat_init.send(sender=service)
         if changed := service.scheduler.schedule.keys() ^ self._entries.keys():
             log.warning(
-                "a receiver of beat_init has added or removed entries, which has no effect: %s. Change beat_schedule"
-                " instead",
+                "a receiver of beat_init has added or removed these schedule entries, which has no effect under "
+                "Postroom: %s. Change beat_schedule instead",
                 ", ".join(sorted(changed)),
             )
 
     def check(self, queue: str) -> None:
         if queue == celery_queue(self._app.conf.task_default_queue):
             for finding in self._findings:
-                log.warning("%s: %s: %s", finding.about, finding.what, finding.remedy)
+                log.warning("%s: %s. To fix it: %s", finding.about, finding.what, finding.remedy)
 
     def schedules(self) -> list[PlannedSchedule]:
         """Returns the entries whose schedule is invalid. Those that Postroom runs are listed with their queues."""

@@ -98,7 +98,10 @@ class Chord:
             _mark(body, [claim_id, uuid.uuid4().hex])
             body.delay(values)
         except Exception as error:
-            log.exception("the chord %s has failed", self._id)
+            log.exception(
+                "the chord %s has failed, because one of its tasks failed or its callback could not be enqueued",
+                self._id,
+            )
             failure = error if isinstance(error, ChordError) else ChordError(f"Callback error: {error!r}")
             failure.__cause__ = error.__cause__ if failure is error else error
             self._backend.chord_error_from_stack(body, failure)

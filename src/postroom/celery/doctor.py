@@ -57,9 +57,13 @@ class Doctor(Extension):
         harmless = [use for use in uses if use.group.support is Support.WITHOUT_EFFECT]
         harmful = [use for use in uses if use not in harmless]
         for finding in (*problems, *_group_by_reason(harmful)):
-            log.warning("%s: %s; to fix it: %s", finding.about, finding.what, finding.remedy)
+            log.warning("%s: %s. To fix it: %s", finding.about, finding.what, finding.remedy)
         if harmless:
-            log.warning("%s: without effect here: %s; postroom doctor says why", ABOUT, _format_uses(harmless))
+            log.warning(
+                "%s: these have no effect under Postroom: %s. Run postroom doctor to see why",
+                ABOUT,
+                _format_uses(harmless),
+            )
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         app = self._app

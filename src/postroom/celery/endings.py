@@ -55,7 +55,12 @@ def record(app: Celery, ending: Ending, sender: object) -> None:
         mark_as_revoked(app, message.id)
         return
     if not ending.is_by_caller and time.time() > (h.moment(message.headers, h.DIED) or 0.0) + RECORD_TIMEOUT:
-        log.error("%s %s has no final state, because none could be stored for a day", ending.queue, message.id)
+        log.error(
+            "%s %s has ended, but its state could not be stored for a day, so Postroom has stopped trying. Its "
+            "AsyncResult will never be ready. Check Celery's result backend",
+            ending.queue,
+            message.id,
+        )
         return
     call = msgspec.json.decode(message.body, type=TaskMessage)
     task, request = describe(app, call)
@@ -216,7 +221,11 @@ def _call_handler(task: Task, handler: Callable[..., object], *arguments: object
     try:
         handler(*arguments)
     except Exception:
-        log.exception("a handler of the task %s[%s] raised an error", task.name, task.request.id)
+        log.exception(
+            "a callback of the task %s[%s], such as on_failure, raised an error. The task's state is not affected",
+            task.name,
+            task.request.id,
+        )
 
 
 def _stores_errors(task: Task, context: Context) -> bool:

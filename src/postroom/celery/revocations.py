@@ -118,7 +118,11 @@ class _RevocationState:
     def has(self, attempt: Attempt) -> bool:
         if not self._caught_up.is_set() and not self._caught_up.wait(CATCH_UP_TIMEOUT):
             self._caught_up.set()
-            log.warning("the stream %s cannot be read: until it can, revoked tasks may run", STREAM)
+            log.warning(
+                "the list of revoked tasks (the stream %s) cannot be read, so revoked tasks may run. Postroom keeps "
+                "trying. Check the connection to the broker",
+                STREAM,
+            )
         if not self._since:
             return False
         oldest = time.time() - REMEMBERED_FOR

@@ -203,7 +203,12 @@ def _fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
         if not endings.has_ended(task, request, [states.SUCCESS]):
             endings.fail(task, request, error)
     except Exception as problem:
-        log.warning("the failure of %s[%s] is not stored yet: %r", task.name, request["id"], problem)
+        log.warning(
+            "the failure of %s[%s] is not stored yet in the result backend. Postroom will try again. Reason: %r",
+            task.name,
+            request["id"],
+            problem,
+        )
         current_attempt().max_attempts = 1
         # Postroom's result backend raises Retry, which would run the task again.
         if isinstance(sole_cause(error), Signal):

@@ -125,10 +125,10 @@ def _check_file(file: Path, current: Settings) -> None:
     if not file.exists() and current.app is None:
         if by_default:
             raise PostroomError(
-                "which broker? Name the application with --app MODULE (or POSTROOM_APP), or the broker with "
-                "--broker URL (or POSTROOM_BROKER); there is no postroom.db in this folder either"
+                "which broker? There is no postroom.db in this folder. Name the application with --app MODULE (or "
+                "POSTROOM_APP), or the broker with --broker URL (or POSTROOM_BROKER)"
             )
         raise PostroomError(f"there is no file {file}: correct the broker's URL, or name the application with --app")
     if by_default and (not file.exists() or (current.app is None and sys.stderr.isatty())):
         new = "" if file.exists() else "new "
-        show(f"postroom: no setting names the broker: this is the {new}file {file}", file=sys.stderr)
+        show(f"postroom: no setting names the broker, so this command uses the {new}file {file}", file=sys.stderr)

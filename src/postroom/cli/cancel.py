@@ -42,7 +42,7 @@ def run(args: Any) -> int:
             record(broker, args, "cancel", args.name, f"cancelled {id} of {args.name}")
         return outcome.answer
 
-    failure = "has run, is running, or does not exist"
+    failure = "was not cancelled, because it has run, is running, or does not exist"
     return for_each_id(args, broker, act, "is cancelled", failure)
 
 
@@ -63,7 +63,10 @@ def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], do
             show(f"{safe(ids[0])} {done}")
             continue
         if not ids and result is None:
-            show(f"{safe(given_id)} will not run if it still waits in {args.name}")
+            show(
+                f"{safe(given_id)} will not run if it still waits in {args.name}. The broker cannot tell whether it "
+                "does"
+            )
             continue
         status = 1
         if len(ids) > 1:

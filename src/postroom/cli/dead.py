@@ -111,7 +111,10 @@ def _check_arguments(args: Any) -> None:
     has_filter = bool(text_filters) or args.event_name is not None or has_time_range
     needs_queue = args.action == "show" or args.all or not has_filter
     if args.name is None and args.action != "list" and needs_queue:
-        raise UsageError(f"which queue? postroom dead {args.action} Q …; postroom dead list shows all queues")
+        raise UsageError(
+            f"which queue? Write postroom dead {args.action} QUEUE. To see the dead letters of all queues, run: "
+            "postroom dead list"
+        )
     selector_count = bool(args.ids) + bool(args.all) + len(text_filters)
     if args.event_name is not None and not text_filters:  # With a text, --name only narrows the selection.
         selector_count += 1
@@ -125,8 +128,8 @@ def _check_arguments(args: Any) -> None:
         raise UsageError("dead show takes the id of one letter, or its beginning")
     if args.action in ("requeue", "drop") and selector_count != 1:
         raise UsageError(
-            f"which letters? dead {args.action} takes ids, --error TEXT, --payload TEXT or --all, one of the four; "
-            "--name NAME goes alone or with a TEXT, and --since and --until go alone or with any flag"
+            f"which letters? Give dead {args.action} exactly one of these: ids, --error TEXT, --payload TEXT or "
+            "--all. You can use --name NAME alone or with a TEXT, and --since and --until alone or with any flag"
         )
 
 
@@ -217,7 +220,7 @@ def _format_letter(message: Message) -> str:
     if dead_letter.step:
         lines.append(f"step          {safe(dead_letter.step)}")
     host = f" on {safe(dead_letter.host)}" if dead_letter.host else ""
-    crashes = f", of which {dead_letter.crashes} killed the executor" if dead_letter.crashes else ""
+    crashes = f", of which {dead_letter.crashes} crashed the job's process" if dead_letter.crashes else ""
     lines += [
         f"died          {format_time(dead_letter.died)}{host}",
         f"reason        {first_line(dead_letter.reason)}",
@@ -258,7 +261,7 @@ def _requeue_or_drop(broker: Broker, args: Any, time_range: TimeRange) -> int:
         with ProgressCounter("dead letters") as progress:
             choose, number = pin_dead_letters(broker, queues, choose, progress)
         selection = pluralize(number, "dead letter") + (_describe_filters(args) or ", all of them,")
-        if number and not confirmed(f"{scope}: {selection} will be gone for good. Drop?", yes=False):
+        if number and not confirmed(f"{scope}: {selection} will be deleted permanently. Drop?", yes=False):
             show("nothing was dropped", file=sys.stderr)
             return 1
     with ProgressCounter("dead letters") as progress:

@@ -41,7 +41,7 @@ def run(args: Any) -> int:
         if args.dry_run or not report.counts:
             return _show(report, args, "FOUND")
         show(_table(report, "FOUND"), file=sys.stderr)
-        if not confirmed(f"Erase {pluralize(sum(report.counts.values()), 'item')}, for good?", yes=False):
+        if not confirmed(f"Erase {pluralize(sum(report.counts.values()), 'item')} permanently?", yes=False):
             show("nothing was erased", file=sys.stderr)
             return 1
     return _show(erase(dry_run=False), args, "ERASED")

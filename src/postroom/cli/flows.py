@@ -111,8 +111,8 @@ def _show(broker: Broker, args: Any) -> None:
     details = inspect_flow(broker, args.name, args.id)
     if details is None:
         raise PostroomError(
-            f"queue {args.name!r} has no flow whose id begins with {args.id!r}: it ended long ago, was deleted, "
-            f"or has not begun; see postroom peek {args.name}"
+            f"queue {args.name!r} has no flow whose id begins with {args.id!r}. It ended long ago, was deleted, or "
+            f"has not begun. To list those that have not begun, run: postroom peek {args.name}"
         )
     if args.json:
         show(json_line(_fields(details)))

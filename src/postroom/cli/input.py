@@ -151,6 +151,8 @@ def confirmed(question: str, yes: bool) -> bool:
     if yes:
         return True
     if not sys.stdin.isatty():
-        raise UsageError("this deletes jobs for good: without a terminal to ask on, add --yes")
+        raise UsageError(
+            "this deletes jobs permanently, and there is no terminal to ask for confirmation. To confirm, add --yes"
+        )
     show(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -84,7 +84,9 @@ def _format_limits(queue_limits: QueueLimits, closed_for: float) -> str:
         lines.append("there are more keys; -n N shows more, and --key K shows one")
     if queue_limits.has_unused:
         command = typed(f"postroom limits {safe(queue_limits.queue)} --remove-unused")
-        lines.append(f"some settings no longer fit the declaration, and have no effect; to remove them: {command}")
+        lines.append(
+            f"some settings no longer fit the declaration, and have no effect. To remove them, run: {command}"
+        )
     return "\n".join(filter(None, lines))
 
 

@@ -74,7 +74,11 @@ def run(args: Any) -> None:
 def _allow_many_connections() -> None:
     limit = allow_open_files(sys.maxsize)
     if limit < RECOMMENDED_OPEN_FILES:
-        log.warning("this process may have %d connections at most: raise the limit of open files (ulimit -n)", limit)
+        log.warning(
+            "this process may have %d connections at most, and each open page needs one. To serve more, raise the "
+            "limit of open files (ulimit -n)",
+            limit,
+        )
 
 
 async def _serve(server: Any, host: str, port: int) -> None:

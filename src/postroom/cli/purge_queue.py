@@ -54,7 +54,7 @@ def run(args: Any) -> int:
     noun = "dead letter" if args.dead else "job"
     total = sum(figures.dead if args.dead else figures.ready + (figures.delayed or 0) for figures in queues.values())
     scope = pluralize(len(queues), "queue") if args.all else args.name
-    if not confirmed(f"Delete {pluralize(total, noun)} of {scope}, for good?", yes=args.yes):
+    if not confirmed(f"Delete {pluralize(total, noun)} of {scope} permanently?", yes=args.yes):
         show("nothing was deleted", file=sys.stderr)
         return 1
     for name in queues:
@@ -73,7 +73,7 @@ def _remove(args: Any) -> int:
         raise UsageError("--remove deletes one whole queue, so it cannot be combined with --all or --dead")
     broker = broker_with_queue(args)
     leftovers = find_leftovers(broker, args.name)
-    if not confirmed(f"Remove {leftovers}, for good?", yes=args.yes):
+    if not confirmed(f"Remove {leftovers} permanently?", yes=args.yes):
         show("nothing was deleted", file=sys.stderr)
         return 1
     try:

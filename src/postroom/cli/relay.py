@@ -41,8 +41,9 @@ def run(args: Any) -> None:
     outboxes = sources()
     if not outboxes:
         raise SettingsError(
-            f"{app} has no outbox: outside Django, the setting outbox must name a function that opens a connection "
-            "to the database, or bind() must get its engine when the application is imported, before any lifespan"
+            f"{app} has no outbox. Outside Django, the setting outbox must name a function that opens a connection "
+            "to the database. With SQLAlchemy, you can instead call bind() with the engine when the application is "
+            "imported, before any lifespan starts"
         )
     if args.create_tables:
         for outbox in outboxes:

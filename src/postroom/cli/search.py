@@ -107,7 +107,7 @@ def run(args: Any) -> int:
     if args.action:
         return _preview_and_apply(broker, query, args)
     result = search_events(broker, query, args.n, args.timeout)
-    _show(result, args, "nothing was found in what could be searched" if result.gaps else "no job matches")
+    _show(result, args, "no job matches, but the search was incomplete" if result.gaps else "no job matches")
     return 0
 
 
@@ -145,7 +145,7 @@ def _show(result: SearchResult, args: Any, nothing: str) -> None:
         notes.append("finished: there are older attempts; -n N shows more")
     notes.extend(safe(gap) for gap in result.gaps)
     if result.timed_out:
-        notes.append("--timeout SECONDS searches for longer")
+        notes.append("The search ran out of time. To search for longer, add --timeout SECONDS.")
     if args.json:
         for hit in result.hits:
             show(json_line(hit_fields(hit)))
@@ -165,7 +165,8 @@ def _preview_and_apply(broker: Broker, query: SearchQuery, args: Any) -> int:
     sys.stdout.flush()
     if not args.yes and not sys.stdin.isatty():
         raise UsageError(
-            f"{pluralize(selection.total, 'job')} would be {verb}: without a terminal to ask on, add --yes"
+            f"{pluralize(selection.total, 'job')} would be {verb}, and there is no terminal to ask for "
+            "confirmation. To confirm, add --yes"
         )
     if not confirmed(f"{effect} {args.action.capitalize()} {pluralize(selection.total, 'job')}?", yes=args.yes):
         show(f"nothing was {verb}", file=sys.stderr)

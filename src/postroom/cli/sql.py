@@ -34,7 +34,10 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     app = settings_for(args).app
     if app == DJANGO:
-        raise UsageError("in Django, migrations create the tables: run manage.py migrate with a role that may")
+        raise UsageError(
+            "in Django, migrations create the tables: run manage.py migrate with a database role that may create "
+            "tables"
+        )
     if app is not None:
         load_application(app)
     broker = settings().broker

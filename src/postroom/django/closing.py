@@ -15,7 +15,9 @@ def close_or_warn(alias: str, close: Callable[[], None]) -> None:
         close()
     except Error as error:
         # The connection is gone in any case. The event must not run again because of this.
-        log.warning("closing the connection to database %r: %s", alias, error)
+        log.warning(
+            "the connection to database %r could not be closed cleanly, which affects no job: %s", alias, error
+        )
 
 
 def close_if_obsolete(database: Any) -> None:

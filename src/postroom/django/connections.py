@@ -488,7 +488,11 @@ def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
     if database.in_atomic_block:
         # A time limit can interrupt the end of a transaction. Such a transaction is never committed, so the next
         # event must not use it.
-        log.warning("a job left a transaction open on database %r; it is rolled back", alias)
+        log.warning(
+            "a job left a transaction open on database %r, for example because its timeout interrupted it. The "
+            "transaction is rolled back, so its writes are discarded",
+            alias,
+        )
     if database.in_atomic_block or state is None or state.database is not database:
         close()
         connections[alias] = connections.create_connection(alias)

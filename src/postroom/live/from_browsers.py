@@ -70,10 +70,21 @@ async def publish(claims: Claims, data: str | bytes) -> None:
     except WrongPayload as error:
         raise RequestRefused(400, str(error)) from None
     except BrokerError as error:
-        log.warning("an event of user %s for queue %s is not accepted: %s", user, event.queue, error)
+        log.warning(
+            "a job from the browser of user %s for queue %s is not accepted yet, because the broker is unavailable. "
+            "The browser is told to send it again. Reason: %s",
+            user,
+            event.queue,
+            error,
+        )
         raise RequestRefused(503, "the broker does not answer: send it again") from None
     except PostroomError as error:
-        log.error("an event of user %s for queue %s is refused: %s", user, event.queue, error)
+        log.error(
+            "a job from the browser of user %s for queue %s is refused, and will not run: %s",
+            user,
+            event.queue,
+            error,
+        )
         raise RequestRefused(500, "this event cannot be published") from None
 
 

@@ -149,7 +149,7 @@ class Hub:
             except BrokerError as error:
                 if error.permanent and not self._filled:
                     raise
-                log.warning("%s; trying again until it succeeds", error)
+                log.warning("live events are delayed: %s. Postroom keeps trying again until it succeeds", error)
                 await asyncio.sleep(backoff(failures, 0.5, random.random(), MAX_BACKOFF))
         raise AssertionError
 
@@ -159,7 +159,9 @@ class Hub:
             try:
                 entries = await self._reader.read()
             except StreamChanged as error:
-                log.warning("%s: all pages are told to reload", error)
+                log.warning(
+                    "live events may have been lost (%s), so all pages are told to reload. No action is needed", error
+                )
                 await self._retry(self._fill)
                 self._send_reload()
                 continue

@@ -79,7 +79,13 @@ def _send_now(events: list[tuple[str, str]], state: str, reason: str) -> None:
         _send(events, state, reason, outbox=False)
     except BrokerError as error:
         ids = ", ".join(event_id for event_id, _ in events)
-        log.warning("users were not told that their events are %s (%s): %s", state, ids, error)
+        log.warning(
+            "users were not told that their jobs are %s (%s), so their pages may be out of date. The jobs are not "
+            "affected. Reason: %s",
+            state,
+            ids,
+            error,
+        )
 
 
 def _send(events: Iterable[tuple[str, str]], state: str, reason: str, outbox: bool) -> None:

@@ -64,7 +64,11 @@ def _refresh(runtime: Runtime) -> None:
     try:
         _latest[runtime] = position_of(broker().newest(EVENTS)), asked_at
     except PostroomError as error:
-        logging.getLogger("postroom").warning("pages get no position for live events: %s", error)
+        logging.getLogger("postroom").warning(
+            "pages that are rendered now may miss live events that are sent before they connect, because the latest "
+            "event cannot be read from the broker: %s",
+            error,
+        )
         _latest[runtime] = UNKNOWN, asked_at
     finally:
         _refreshing = False

@@ -42,7 +42,11 @@ async def report(users: Callable[[], Iterable[str]]) -> None:
             try:
                 await aqueue_json_publish(QUEUE, {"server": server, "came": came, "left": left})
             except PostroomError as error:  # the next look finds the same changes
-                log.warning("cannot publish who is online: %s", error)
+                log.warning(
+                    "the live server cannot publish who is online, so that list may be out of date. Postroom keeps "
+                    "trying. Reason: %s",
+                    error,
+                )
             else:
                 reported.update(dict.fromkeys(came, now))
                 connected.update(dict.fromkeys(came, now))

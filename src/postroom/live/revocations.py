@@ -70,7 +70,10 @@ class TokenRevocations:
                     self._add(entries)
                     offset = entries[-1].offset
         except TimeoutError:
-            log.warning("not all revocations of the last hour could be read, so every client needs a new token")
+            log.warning(
+                "the live server could not read all revocations of the last hour in time. To be safe, it treats all "
+                "existing tokens as expired, so every client needs a new token"
+            )
             self._renewed_before = time.time()
         except BrokerError:
             await reader.close()
@@ -84,7 +87,11 @@ class TokenRevocations:
             try:
                 self._add(await reader.read())
             except StreamChanged as error:
-                log.warning("%s: revocations may be missing, so every client needs a new token", error)
+                log.warning(
+                    "%s, so revocations may be missing. To be safe, the live server treats all existing tokens as "
+                    "expired, so every client needs a new token",
+                    error,
+                )
                 await reader.close()
                 reader = await self._retry(self.read)
                 self._renewed_before = time.time()

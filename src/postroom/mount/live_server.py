@@ -84,7 +84,9 @@ class MountedServer:
                 await running
         except Exception:
             if threading.main_thread().is_alive():  # otherwise Python ends, and starts no more threads
-                log.exception("live events cannot be served; a later request tries again")
+                log.exception(
+                    "live events cannot be served because of the error below. Postroom tries again on a later request"
+                )
         finally:
             self._hub = None
             self._admits.set()

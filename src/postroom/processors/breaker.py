@@ -126,5 +126,10 @@ class Breaker:
             outage.latest_probe = event_id
             outage.deferred_probes.clear()
             pause = outage.make_error(now)
-        log.warning("%s wait for %.0f s: %s", self._subject, pause.seconds, reason)
+        log.warning(
+            "%s wait for %.0f s, and are then tried again automatically. Reason: %s",
+            self._subject,
+            pause.seconds,
+            reason,
+        )
         return pause

@@ -80,7 +80,12 @@ class BackgroundPublisher(ABC, Generic[T]):
                 self.publish()
             except Exception as error:  # the application's publish hooks may raise anything
                 if not failing:
-                    log.warning("%s wait in memory until they can be enqueued", self.what, exc_info=True)
+                    log.warning(
+                        "%s wait in memory until they can be enqueued. Postroom keeps trying, but they are lost if "
+                        "this process ends first",
+                        self.what,
+                        exc_info=True,
+                    )
                 failing = True
                 if ended_at is not None and isinstance(error, BrokerError) and error.permanent:
                     break
@@ -106,5 +111,5 @@ class BackgroundPublisher(ABC, Generic[T]):
                 # A retry after PublishUnknown uses the same id, so the event is counted once.
                 queue_json_publish(self.queue, payload, event_id=event_id)
             except WrongPayload as error:
-                log.error("a job with %s is lost: %s", self.what, error)
+                log.error("a job with %s is lost, because its queue does not accept the data: %s", self.what, error)
             self._unsent.popleft()

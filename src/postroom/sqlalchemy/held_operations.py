@@ -435,11 +435,17 @@ def _publish(events: list[HeldOperation]) -> None:
             for lost in unpublished:
                 if lost is held and isinstance(error, PublishUnknown):
                     log.error(
-                        "%s may not be stored, because neither the broker nor an outbox took it: %s", lost.name, error
+                        "%s may not be stored, because neither the broker nor an outbox confirmed it. Check whether "
+                        "it has taken effect before you repeat it. Reason: %s",
+                        lost.name,
+                        error,
                     )
                 else:
                     log.error(
-                        "%s is not stored, because neither the broker nor an outbox took it: %s", lost.name, error
+                        "%s is not stored, because neither the broker nor an outbox took it. Postroom does not try "
+                        "again, so you must repeat it. Reason: %s",
+                        lost.name,
+                        error,
                     )
             raise
 

@@ -170,7 +170,7 @@ def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
 @pytest.mark.usefixtures("quick_statistics")  # The API learns of a policy only when the queue next reports.
 def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: Host) -> None:
     def is_refused() -> bool:
-        return "its policy's delivery-limit" in (monitor.risk_of_sweeping("mails") or "")
+        return "Its policy's delivery-limit" in (monitor.risk_of_sweeping("mails") or "")
 
     buried = host.bury()
     with closing(host.read_only(host.node.management_url.replace("//", "//guest:guest@"))) as monitor:
@@ -179,7 +179,7 @@ def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: 
         host.set_policy(LIMIT)
         eventually(is_refused)
         for _ in range(READS):
-            with pytest.raises(BrokerError, match="delivery-limit would delete them"):
+            with pytest.raises(BrokerError, match="delivery-limit deletes jobs"):
                 letters(monitor, "mails")
     assert ids(letters(host.broker, "mails")) == buried
 

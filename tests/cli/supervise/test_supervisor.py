@@ -83,8 +83,8 @@ def test_a_program_that_exits_is_restarted_and_a_crash_loop_is_reported(
     run: Callable[..., SupervisorProcess],
 ) -> None:
     running = run(bad=["python", "-c", "print('out of cheese'); raise SystemExit(3)"])
-    running.until(r"^bad     \| ended with status 3 after \d\.\d s; it is started again in \d\.\d s$")
-    match = running.until(r"^bad     \| it has not lasted 10 s in 5 attempts; (.*)$")
+    running.until(r"^bad     \| ended with status 3 after \d+ \w+\. It is started again in \d+ \w+$")
+    match = running.until(r"^bad     \| It has ended within 10 seconds in 5 attempts in a row\. (.*)$")
     assert "Its command is" in match[1]
     assert running.printed().count("out of cheese") >= 5
     assert running.end() == 0

@@ -129,7 +129,8 @@ def test_a_suspect_is_named_before_it_takes_the_consumer_down(simulated: Simulat
     for _ in range(3):
         consumer = simulated.consumer("--queue", "plain")
         simulated.until(lambda: consumer.poll() is not None)  # noqa: B023
-    assert f"plain {bad} is suspected of causing a crash, and now runs alone" in simulated.log(consumer)
+    assert f"plain {bad} is suspected of causing a crash, because " in simulated.log(consumer)
+    assert "It now runs alone" in simulated.log(consumer)
 
 
 @pytest.mark.medium
@@ -246,4 +247,4 @@ def test_a_crash_in_a_recycled_executor_is_counted_and_logged(simulated: Simulat
     assert (simulated.ns("begin"), simulated.ns()) == (["bad", "good"], ["good"])
     assert simulated.reasons("once_each").keys() == {bad}
     assert simulated.dead("once_each")[0].headers[h.CRASHES] == 1
-    assert simulated.log().count("was killed by signal SIGKILL (out of memory?); another is started") == 1
+    assert simulated.log().count("was killed by signal SIGKILL (out of memory?), so another is started") == 1

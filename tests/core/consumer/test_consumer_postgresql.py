@@ -85,7 +85,7 @@ def test_an_executor_with_another_broker_keeps_its_results_there(stage: Stage, p
     stage.until(lambda: len(stage.ns()) > 2 or stage.empty("kept"))
     assert stage.ns() == [1, 2]
     assert postgres_server.value("SELECT count(*) FROM postroom.results", other) == 1
-    assert "other broker settings" in stage.log()
+    assert "broker settings have changed" in stage.log()
     postgres_server.drop(other)
 
 
@@ -128,7 +128,7 @@ def test_a_consumer_that_is_cut_off_stops_its_worker_before_another_starts_the_k
         assert postgres_server.value(f"SELECT pg_terminate_backend(pid) FROM ({sessions}) its")
     stage.until(lambda: len(stage.ns("begin")) == 2)
     assert not alive(stage.effects("begin")[0]["pid"])
-    assert "is killed: the broker is gone" in stage.log(cut_off)
+    assert "is killed, because the broker is unreachable" in stage.log(cut_off)
     stage.open_gate()
     stage.until(lambda: stage.empty(QUEUE))
     assert (stage.ns("begin"), stage.ns("end")) == ([1, 1, 2], [1, 2])

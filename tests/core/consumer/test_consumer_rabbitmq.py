@@ -179,7 +179,7 @@ def test_a_deleted_queue_is_recreated_and_consumed(stage: Stage) -> None:
     connection = pika.BlockingConnection(pika.URLParameters(stage.url))
     connection.channel().queue_delete("plain")
     connection.close()
-    stage.until(lambda: "the queue 'plain' was deleted, with all its waiting jobs" in stage.log(consumer))
+    stage.until(lambda: "the queue 'plain' was deleted in RabbitMQ, with all its waiting jobs" in stage.log(consumer))
     stage.publish("plain", {"n": "after"})
     stage.open_gate()
     stage.open_gate("second")

@@ -82,7 +82,8 @@ def test_an_event_that_outlasts_the_grace_period_returns_to_its_queue(simulated:
     assert simulated.stop(consumer) == 0
     assert 0.5 <= time.monotonic() - began < 0.7
     assert "info stopping: 1 running job has up to 0.5 s to finish\n" in simulated.log()
-    assert simulated.log().endswith(f"warning stopped; not finished, and back in the queue: plain {event_id}\n")
+    last_line = f"warning stopped. These jobs had not finished, and are back in the queue: plain {event_id}\n"
+    assert simulated.log().endswith(last_line)
     (returned_event,) = simulated.broker.peek("plain", 10)
     assert returned_event.id == event_id
     assert returned_event.headers == {}

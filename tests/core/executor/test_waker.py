@@ -134,4 +134,4 @@ def test_a_step_that_misses_the_exception_does_not_checkpoint_the_empty_answer(s
 def test_the_log_says_if_the_system_hides_what_a_blocked_job_waits_for(stage: Stage) -> None:
     stage.publish("forgetful", "first")
     stage.consumer("--queue", "forgetful", "--kill-after", "2", app="tests.apps.blocked_in_sandbox")
-    stage.until(lambda: "this system does not show what a thread waits for" in stage.log())
+    stage.until(lambda: "a call that Postroom cannot interrupt on this system" in stage.log())

@@ -87,7 +87,8 @@ def test_a_failing_queue_blocks_no_other(
         queue_json_publish(Queue("a", int), 2, connection=session)
         session.commit()
         eventually(lambda: bodies(broker, "a") == [b"2"])
-    assert "outbox shop: the jobs for a are waiting: row 1 of postroom_outbox is not a valid job" in caplog.text
+    assert "outbox shop: the jobs for a are waiting" in caplog.text
+    assert "Reason: row 1 of postroom_outbox is not a valid job" in caplog.text
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
@@ -204,7 +205,7 @@ def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
     with relaying(OutboxSource("away", hangs), source(database)):
         eventually(lambda: bodies(broker, "jobs"))
     answer.set()
-    assert "postroom-relay-away has not ended in 0.2 s, and is abandoned" in caplog.text
+    assert "postroom-relay-away has not ended in 0.2 s, so the relay exits without it" in caplog.text
 
 
 @pytest.mark.medium

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from playwright.sync_api import Page, Route
+from playwright.sync_api import Browser, Page, Route
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
@@ -28,7 +28,7 @@ def test_every_page_is_accessible_and_fits_a_phone(dashboard: Dashboard, page: P
     """Every page fits a phone, which is also as wide as a small window at 200 %. Axe sees half of the pages in light
     colours, and half in dark ones."""
     assert "token" not in page.url
-    page.get_by_text("Where its code is").first.wait_for()  # the event runs for too long
+    page.get_by_text("Current stack").first.wait_for()  # the event runs for too long
     page.goto(f"{dashboard.url}dead/")
     error = page.get_by_role("link", name="nobody can mend this").get_attribute("href")
     assert error is not None
@@ -84,7 +84,7 @@ def test_the_frame_has_an_icon_and_on_a_phone_one_row_for_its_menu(dashboard: Da
 
 
 def test_an_update_keeps_the_focus_and_says_nothing_without_need(page: Page) -> None:
-    page.get_by_text("Where its code is").first.focus()
+    page.get_by_text("Current stack").first.focus()
     page.keyboard.press("Enter")
     page.evaluate("""() => {
       window.said = [];
@@ -97,7 +97,7 @@ def test_an_update_keeps_the_focus_and_says_nothing_without_need(page: Page) -> 
     page.wait_for_function(
         "before => ![...document.querySelectorAll('p')].some(p => p.textContent === before)", arg=before
     )
-    assert page.evaluate("document.activeElement.textContent") == "Where its code is"
+    assert page.evaluate("document.activeElement.textContent") == "Current stack"
     assert page.evaluate("document.activeElement.parentElement.open")
     assert page.evaluate("said") == []
 
@@ -154,7 +154,7 @@ def test_an_event_that_hangs_is_stopped(stage: Stage, dashboard: Dashboard, page
     (letter,) = stage.dead("unhurried")
     assert "it was cancelled after" in h.text(letter.headers, h.REASON)
     assert "in swallow" in h.text(letter.headers, h.TRACEBACK)
-    page.get_by_text("No worker reports a running job.").wait_for()
+    page.get_by_text("No worker is reporting a running job.").wait_for()
     stage.broker.purge_dead("unhurried")
     stage.publish("unhurried", {"do": "swallow"})  # for the other tests
 
@@ -174,6 +174,32 @@ def test_a_queues_page_says_what_holds_its_backlog_back(tmp_path: Path) -> None:
             with opener.open(shown.url + "queue/plain/", timeout=TIMEOUT) as answer:
                 return answer.read().decode()
 
-        stage.until(lambda: 'id="held-back">It has 1 slot, as declared' in page())
+        stage.until(lambda: 'id="held-back">It runs 1 job at a time, as declared' in page())
     finally:
+        stage.end()
+
+
+@pytest.mark.slow
+def test_many_problems_leave_the_numbers_on_the_first_screen_of_a_laptop(tmp_path: Path, browser: Browser) -> None:
+    stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    context = browser.new_context(viewport={"width": 1280, "height": 650})
+    try:
+        queues = ["plain", "other", "unhurried", "threads"]
+        for queue in queues:
+            stage.publish(queue, {"do": "bury"})
+        stage.consumer(*(f"--queue={queue}" for queue in queues))
+        stage.until(lambda: all(stage.dead(queue) for queue in queues))
+        stage.publish("archive", {})
+        stage.broker.pause("archive")
+        context.set_default_timeout(TIMEOUT * 1000)
+        page = context.new_page()
+        page.goto(Dashboard(stage).login_url)
+        page.get_by_text("more problem").press("Enter")
+        page.locator("#more-problems .problems").wait_for()
+        page.evaluate("scrollTo(0, 0)")
+        for selector in ("#totals", ".problems > li"):
+            assert page.locator(selector).first.evaluate("each => each.getBoundingClientRect().bottom") < 650
+        assert page.locator("#totals").evaluate("each => each.offsetHeight") < 100  # one row
+    finally:
+        context.close()
         stage.end()

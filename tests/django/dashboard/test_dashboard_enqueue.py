@@ -153,4 +153,4 @@ def test_a_job_is_not_run_again_without_its_whole_arguments(stage):
     for queue, job_id in [("forgetful", not_kept), ("export", cut), ("export", erased)]:
         status, output = command(stage, "publish", queue, "--again", job_id)
         assert status == 1
-        assert "cannot be run again: the history has not kept its whole arguments" in output
+        assert "cannot be run again: the history has not kept all its arguments" in output

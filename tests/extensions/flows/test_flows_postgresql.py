@@ -143,7 +143,7 @@ def test_a_burial_from_before_a_failover_fails_no_step(stage, primary, replica):
     replica.catch_up()
     fail_over(stage, primary, replica)
     stage.open_gate("burial")
-    stage.until(lambda: stage.ns("buried") or "is not buried yet" in stage.log())
+    stage.until(lambda: stage.ns("buried") or "is not a dead letter yet" in stage.log())
     stage.open_gate("before")
     assert finish(stage, flows, replica) == ["within a burial"]
 

@@ -331,7 +331,7 @@ def test_output_beyond_the_limit_is_discarded_and_the_job_succeeds(postroom, mon
             write_output("ab")
 
     assert [chunk.kind for chunk in answer.output(answer.enqueue())] == ["output", "output", "truncated"]
-    assert "the rest is discarded" in caplog.text
+    assert "the rest of its output is discarded" in caplog.text
 
 
 def test_mistakes_say_what_to_do(postroom):

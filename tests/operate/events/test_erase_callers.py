@@ -79,7 +79,7 @@ def test_a_job_is_told_that_the_history_will_keep_its_own_arguments(postroom: Ro
     delete_account.enqueue(ADA)
     postroom.drain()
     (left,) = answers[0].left
-    assert "among the arguments of delete" in left
+    assert "A job of delete has called erase, and the history may record the value" in left
 
 
 @pytest.mark.parametrize(

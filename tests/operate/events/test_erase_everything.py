@@ -251,7 +251,7 @@ def test_the_history_keeps_its_link_to_a_task_while_the_application_is_not_named
     shop.work()
     environment = local.environment
     local.environment = {name: value for name, value in environment.items() if not name.endswith(("_APP", "_MODULE"))}
-    assert "The history of tasks.default keeps the value until then." in shop.erase("customer_id=4711")
+    assert "The history of tasks.default keeps the value until you erase again" in shop.erase("customer_id=4711")
     local.environment = environment
     assert "attempts in the history of tasks.default" in local.ok("erase", "customer_id=4711", "--yes")
     assert shop.markers() == {}

@@ -94,7 +94,7 @@ def test_the_steps_of_a_flow_for_many_customers_are_kept_and_reported(postroom: 
     flow_id = bill_all.enqueue([1, 2, 3])
     postroom.drain()
     (left,) = erase("customer_id=1").left
-    assert f"{flow_id} of bill_all may work for others too, so the data of 2 steps" in left
+    assert f"{flow_id} of bill_all may work for others too, so Postroom has kept the data of 2 steps" in left
     assert stored_names() == {"Bob", "Eve"}
     erase(flow_id)
     assert stored_names() == set()
@@ -114,7 +114,7 @@ def test_a_flow_that_keeps_the_result_of_a_found_step_is_reported(postroom: Room
     flow_id = monthly.enqueue(7)
     postroom.drain()
     (left,) = erase("customer_id=1").left
-    assert f"{flow_id} of monthly lacks the value" in left
+    assert f"{flow_id} of monthly does not contain the value" in left
     assert monthly.result(flow_id) == ["Ada", "Bob"]
 
 

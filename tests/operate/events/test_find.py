@@ -172,7 +172,9 @@ def test_jobs_in_the_outbox_are_not_reported_as_absent(anywhere, monkeypatch):
     outbox = OutboxState("shop", {"orders": OutboxBacklog("orders", 1, 0.0)})
     monkeypatch.setattr("postroom.core.relay.sources.sources", lambda: ["shop"])
     monkeypatch.setattr("postroom.operate.events.search_gaps.read_outboxes", lambda: [outbox])
-    assert find_jobs(Queue("orders")).gaps == ["The outbox of shop is not searched, and holds 1 job."]
+    assert find_jobs(Queue("orders")).gaps == [
+        "The outbox of shop was not searched. It holds 1 job that the broker has not received yet."
+    ]
 
 
 @pytest.mark.parametrize(

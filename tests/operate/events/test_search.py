@@ -93,8 +93,8 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
         assert "working on 4711" in project.ok("event", orders, events[0].id)
     assert f"enqueued by  {orders} {events[0].id}" in project.ok("event", mails, "the-m")
     nothing = project.ok("search", "4712")
-    assert "nothing was found in what could be searched" in nothing
-    assert "is not known" in nothing
+    assert "no job matches, but the search was incomplete" in nothing
+    assert "may be missing, because" in nothing
 
     assert "add --yes" in project.command("search", "4711", "--drop").err
     assert f"1 job of {orders} dropped" in project.ok("search", "order=4711", "--drop", "--yes", "--reason", "a test")

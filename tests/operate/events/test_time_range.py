@@ -107,7 +107,8 @@ def test_a_search_finds_exactly_the_jobs_of_a_half_open_range(project, broker):
         result = search_events(broker, query, 99, TIMEOUT)
         kinds = "dead", "ready", "retrying", "scheduled", "ended"
         assert {hit.id for hit in result.hits} == {f"{kind}-{at}" for kind in kinds for at in times[start:end]}
-        assert f"Some dead jobs of {queue} were left out, because their time is not known." in result.gaps
+        note = f"Some dead jobs of {queue} were left out, because their time is not known."
+        assert any(gap.startswith(note) for gap in result.gaps)
 
 
 @pytest.mark.slow
@@ -130,7 +131,7 @@ def test_an_early_range_is_found_without_reading_the_newer_history(project, brok
     result = search_events(broker, SearchQuery(states=("finished",), time_range=time_range), 9, TIMEOUT)
     assert [hit.id for hit in result.hits] == ["early"]
     assert len(unpacked) == 1
-    assert any("as after an outage" in gap for gap in result.gaps) == project.broker.startswith("amqp")
+    assert any("for example after an outage" in gap for gap in result.gaps) == project.broker.startswith("amqp")
 
 
 @pytest.mark.slow

@@ -103,6 +103,7 @@ def blame(
 class Crash(Struct, frozen=True, eq=False):
     """One death of an executor. ``suspects`` is the number of events or batches that must run again alone."""
 
+    cause: ExitCause
     suspects: int
 
     @property

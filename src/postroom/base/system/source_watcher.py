@@ -46,7 +46,10 @@ class SourceWatcher:
         try:
             await watch_sources([str(folder)], self._save_event.set)
         except (OSError, RuntimeError, ExceptionGroup) as error:
-            text = "saved files in %s are not reloaded: %r. Restart the worker with WATCHFILES_FORCE_POLLING=1"
+            text = (
+                "saved files in %s are not reloaded, because the folder cannot be watched: %r. Restart the worker "
+                "with WATCHFILES_FORCE_POLLING=1"
+            )
             log.error(text, folder, error)
 
 

@@ -65,7 +65,8 @@ def _build(server: Server) -> None:
                     connection.maintain(statement)
     except (psycopg.Error, PostroomError) as error:
         log.warning(
-            "an index in %s could not be built (%s), so some queries are slow: see postroom doctor",
+            "an index in %s could not be built (%s), so some queries are slow. Run postroom doctor to see how to "
+            "build it",
             server.shown,
             error,
         )

@@ -438,7 +438,9 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         for queue, seen in self._incomplete.items():
             if previous.get(queue) == seen:
                 log.warning(
-                    "jobs of %s were in none of its lines, as after a partial restore; they are ready again", queue
+                    "jobs of %s were hidden from the workers, for example after a partial restore of the database. "
+                    "Postroom has repaired the queue, and they are ready again",
+                    queue,
                 )
                 self.keyed[queue].store.discard()
             self.keyed[queue].on_arrived()

@@ -110,7 +110,10 @@ class Sweep:
         for lane, number in broken.fetchall():
             _repair(connection, lane)
             ready.add(lane)
-            text = "%d jobs of %s were out of every worker's reach, as after a partial restore; they are ready again"
+            text = (
+                "%d jobs of %s were hidden from the workers, for example after a partial restore of the database. "
+                "Postroom has repaired the queue, and they are ready again"
+            )
             log.warning(text, number, queue_of(lane))
         return ready
 

@@ -475,8 +475,9 @@ class PostgreSQLTurn:
             locked = self._find_locked()
             for seq in locked:
                 log.warning(
-                    "%s: another transaction has locked the row of a finished job (postroom.events, seq %d). The"
-                    " worker keeps the job until that transaction ends",
+                    "%s: another transaction has locked the row of a finished job (postroom.events, seq %d). The "
+                    "worker records the job's outcome when that transaction ends. If this lasts, look for it in "
+                    "pg_stat_activity",
                     queue_of(self._settled[seq].lane),
                     seq,
                 )
@@ -541,7 +542,10 @@ class PostgreSQLTurn:
                     raise
                 change.error = faults.failure(error, self._server)
                 if change.moves is None:
-                    log.warning("a change to a job or a reply was not stored: %s", change.error)
+                    log.warning(
+                        "a change to a job or a reply was not stored, because PostgreSQL refused its data: %s",
+                        change.error,
+                    )
                 else:
                     lane = self._keep_claimed(change.moves)
                     self._subscriptions[queue_of(lane.name)].claimed(1, 0, urgent=lane.urgent)

@@ -16,7 +16,8 @@ _HOW_TO_RAISE_TIMEOUT: Final = (
     " day) and restart the node, or, from RabbitMQ 3.12 on, set a policy with consumer-timeout"
 )
 TIMEOUT_ADVICE: Final = (
-    f". A job took longer than that. It goes on, and its outcome counts when it comes back; {_HOW_TO_RAISE_TIMEOUT}"
+    ". A job took longer than that timeout. It continues, and its outcome counts when RabbitMQ delivers it again. "
+    f"To prevent this, {_HOW_TO_RAISE_TIMEOUT}"
 )
 
 

@@ -366,7 +366,11 @@ class RabbitMQBroker(Broker):
             self._ask_management_after = time.monotonic() + MANAGEMENT_RETRY_DELAY
             if str(error) != self._last_management_error:
                 self._last_management_error = str(error)
-                _management_log.warning("%s; continuing with the numbers that AMQP provides", error)
+                _management_log.warning(
+                    "%s. Jobs are not affected, but queue statistics are less complete until the management API "
+                    "works again",
+                    error,
+                )
             return None
         if self._last_management_error:
             self._last_management_error = ""

@@ -208,7 +208,12 @@ async def move_out(
     try:
         await cancelled.read()
     except NotPermitted as error:
-        log.warning("%s: jobs that were cancelled while they waited are moved too, and may run: %s", queue, error)
+        log.warning(
+            "%s: cancelled jobs are moved too, and may run, because this account may not read the list of "
+            "cancellations. Cancel them again after the move. Reason: %s",
+            queue,
+            error,
+        )
 
     async def take(
         due: Callable[[BrowsedEvent], float | None], page: list[BrowsedEvent], *, dead: bool = False

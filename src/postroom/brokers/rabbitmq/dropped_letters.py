@@ -43,8 +43,9 @@ class DroppedLetters:
             if is_buried and await self._count(queue) == count_before:
                 self._quiet_until[queue] = time.monotonic() + QUIET
                 log.error(
-                    "%s still has %d dead letters after one was added, so RabbitMQ seems to delete the oldest: raise"
-                    " or remove the policy's max-length or max-length-bytes on %s, or retry or drop dead letters",
+                    "%s still has %d dead letters after one was added, so RabbitMQ seems to delete the oldest. "
+                    "Raise or remove max-length or max-length-bytes in the policy for %s, or requeue or drop some "
+                    "dead letters",
                     queue,
                     count_before,
                     topology.dead(queue),

@@ -37,7 +37,11 @@ async def keep_renewing(
             async with await connect("renewal") as connection:
                 await _renew(connection, reader, queues())
         except (BrokerError, SettingsError, ValueError) as error:
-            log.warning("queues were not renewed, which matters only under a policy with expires: %s", error)
+            log.warning(
+                "Postroom could not mark its RabbitMQ queues as in use, and will try again. This matters only if a "
+                'policy with "expires" deletes unused queues. Reason: %s',
+                error,
+            )
 
 
 async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Collection[str]) -> None:
@@ -61,7 +65,12 @@ def _logging_failure(connection: AMQPConnection, name: str) -> Iterator[None]:
     except BrokerError as error:
         if not connection.alive:
             raise
-        log.warning("%r was not renewed, which matters only under a policy with expires: %s", name, error)
+        log.warning(
+            "the RabbitMQ queue %r could not be marked as in use, and Postroom will try again. This matters only if "
+            'a policy with "expires" deletes unused queues. Reason: %s',
+            name,
+            error,
+        )
 
 
 async def _renew_rung(connection: AMQPConnection, name: str) -> None:

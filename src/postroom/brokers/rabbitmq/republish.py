@@ -76,7 +76,9 @@ class Republisher:
                     if self._record_refusal(first_queue) >= FULL_AFTER:
                         raise
                     pause = min(pause, MAX_REFUSAL_BACKOFF)
-                self._warn_once(f"a job of {delivery.queue!r} cannot be put back: {error}")
+                self._warn_once(
+                    f"a job of {delivery.queue!r} cannot be put back for a retry or as a dead letter: {error}"
+                )
                 await asyncio.wait([subscription.void], timeout=pause)
             else:
                 self._refusals.pop(first_queue, None)
@@ -102,15 +104,24 @@ class Republisher:
         if not subscription.holds(delivery.tag):
             return False
         if subscription.is_near_limit(delivery):
-            text = "%s %s stays with this worker, because RabbitMQ may delete it if it is returned again: %s"
+            text = (
+                "%s %s stays with this worker, because RabbitMQ's delivery limit may delete the job if it returns "
+                "to its queue again. It cannot be stored for a retry or as a dead letter: %s"
+            )
             log.error(text, delivery.queue, delivery.message.id, why)
             return False
         if subscription.form is not None:
-            text = "%s %s returns to its queue in %g s: no copy of it can be published: %s"
+            text = (
+                "%s %s returns to its queue in %g s and will run again, because it cannot be stored for a retry or "
+                "as a dead letter: %s"
+            )
             log.error(text, delivery.queue, delivery.message.id, GIVE_BACK_DELAY, why)
             asyncio.get_running_loop().call_later(GIVE_BACK_DELAY, subscription.give_back, [delivery])
             return False
-        text = "%s %s is now a dead letter, as it is: no copy of it can be published: %s"
+        text = (
+            "%s %s is now a dead letter, without its latest error, because no updated copy of it can be stored in "
+            "RabbitMQ: %s"
+        )
         log.error(text, delivery.queue, delivery.message.id, why)
         subscription.reject(delivery.tag)
         return True
@@ -184,7 +195,7 @@ class Republisher:
             if connection.blocked:  # the reply would stay in the send buffer indefinitely
                 raise BrokerError(f"RabbitMQ did not take it: {BLOCKED}")
         except (BrokerError, SettingsError) as error:
-            log.warning("the reply to %s cannot be sent: %s", to, error)
+            log.warning("the reply to %s cannot be sent, so its caller will time out: %s", to, error)
             return
         channel.publish(
             "",
@@ -198,7 +209,10 @@ class Republisher:
     def _on_replies_closed(self, reason: ChannelClosed) -> None:
         # Replies are not confirmed, so nothing else notices that they were lost with the channel.
         if reason.code:
-            log.error("replies to requests cannot be sent, so their publishers get none: %s", reason)
+            log.error(
+                "replies to requests cannot be sent, so their callers will time out. RabbitMQ closed the channel: %s",
+                reason,
+            )
 
     async def close(self) -> None:
         if self._connection is not None:

@@ -89,7 +89,10 @@ class ReturnNotes:
 
     def _report(self, error: Exception) -> None:
         why = str(error) or "RabbitMQ does not answer"
-        self._warn(f"healthy jobs may be suspected of a crash, because {STREAM.name!r} is unavailable: {why}")
+        self._warn(
+            "healthy jobs may be suspected of a crash and run one at a time, which is slower. The RabbitMQ stream "
+            f"{STREAM.name!r} is unavailable: {why}"
+        )
 
 
 def _held(delivery: Delivery) -> bytes:

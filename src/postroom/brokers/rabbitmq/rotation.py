@@ -126,8 +126,14 @@ class CarefulReader:
 def _describe_risk(queue: str, obstacle: str | None, has_limit: bool | None) -> str:
     cause = f"{obstacle}, so each read of the RabbitMQ queue {queue!r} counts as a delivery of its jobs"
     if has_limit:
-        return f"{cause}, and its policy's delivery-limit would delete them: read it when copies can be published"
-    return f"{cause}, which a policy with delivery-limit would delete: set management, so that Postroom can check"
+        return (
+            f"{cause}. Its policy's delivery-limit deletes jobs after too many deliveries, so do not list or search "
+            "this queue until that is fixed"
+        )
+    return (
+        f"{cause}. A policy with delivery-limit would eventually delete them. Set the setting management, so that "
+        "Postroom can check for such a policy"
+    )
 
 
 async def _keep(page: list[BrowsedEvent]) -> list[SweepAction]:
@@ -307,7 +313,13 @@ class _Rotation:
             except ValueRefused:
                 self._refused.append((browser, event))
             except TooLarge as error:
-                log.warning("each read of %r counts as a delivery of %s: %s", self._queue, event.message.id, error)
+                log.warning(
+                    "each read of %r counts as a delivery of job %s, so a policy with delivery-limit may delete "
+                    "that job. Postroom cannot reset its count: %s",
+                    self._queue,
+                    event.message.id,
+                    error,
+                )
             else:
                 browser.ack(event.tag)
 

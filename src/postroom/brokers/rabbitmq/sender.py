@@ -289,7 +289,9 @@ class Sender:
                 logged_error = ""
                 why = await asyncio.shield(connection.lost)
                 self._lose()
-                log.warning("the publishing connection to RabbitMQ was lost: %s", why)
+                log.warning(
+                    "the publishing connection to RabbitMQ was lost: %s. Postroom reconnects automatically", why
+                )
             await self._back_off(started, next(idle_backoff), next(busy_backoff))
 
     async def close(self) -> None:

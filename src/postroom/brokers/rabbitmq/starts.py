@@ -97,10 +97,18 @@ class StartNotes:
             if isinstance(error, AlarmError):
                 effect = "A job that starts now may run again if this worker is killed"
             elif _is_forbidden(error):
-                effect = "Every redelivered job counts as started"
+                effect = (
+                    "Every job that RabbitMQ delivers again counts as started, even if it never ran. Check this "
+                    "account's permissions"
+                )
             else:
-                effect = "Its jobs wait meanwhile"
-            log.warning("the starts of %s cannot be recorded or read: %s. %s", self._queue, error, effect)
+                effect = "The queue's jobs wait while Postroom keeps trying"
+            log.warning(
+                "%s: the worker cannot record or look up in RabbitMQ which jobs have started: %s. %s",
+                self._queue,
+                error,
+                effect,
+            )
 
 
 def _held(deliveries: Iterable[Delivery]) -> list[Delivery]:

@@ -139,7 +139,11 @@ class RabbitMQStreamReader:
                     raise
                 if str(error) != logged_error:
                     logged_error = str(error)
-                    log.warning("stream %s: %s; trying again until it succeeds", self._stream, logged_error)
+                    log.warning(
+                        "the stream %s cannot be read: %s. Postroom keeps trying again until it succeeds",
+                        self._stream,
+                        logged_error,
+                    )
                 await asyncio.sleep(next(backoff))
             else:
                 if logged_error:

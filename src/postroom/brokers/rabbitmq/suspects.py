@@ -53,7 +53,13 @@ class SuspectNotes:
                 await confirms.republish(note, {}, topology.EXCHANGE, QUEUE)
         except (BrokerError, SettingsError, TimeoutError) as error:
             why = str(error) or "RabbitMQ does not answer"
-            log.warning("the start of suspect %s %s cannot be noted: %s", delivery.queue, delivery.message.id, why)
+            log.warning(
+                "%s %s may have caused an earlier crash, and its new start cannot be recorded in RabbitMQ. If it "
+                "crashes this worker, that crash may not count towards max_crashes. Reason: %s",
+                delivery.queue,
+                delivery.message.id,
+                why,
+            )
             return False
         return True
 
@@ -71,7 +77,12 @@ class SuspectNotes:
                 await declare(connection)
                 await browse.visit(connection, QUEUE, collect)
         except (BrokerError, SettingsError, TimeoutError) as error:
-            log.warning("the queue %r cannot be read: %s", QUEUE, str(error) or "RabbitMQ does not answer")
+            log.warning(
+                "the queue %r cannot be read, so Postroom cannot tell which job was running when a worker crashed. "
+                "Reason: %s",
+                QUEUE,
+                str(error) or "RabbitMQ does not answer",
+            )
             if isinstance(error, NotPermitted) or isinstance(error.__cause__, NotPermitted):
                 return deliveries
         return [delivery for delivery in deliveries if _note_id(delivery) in noted]

@@ -64,7 +64,11 @@ async def recover(
                         await visit_unroutable(second_connection, reader, partial(_requeue_own, own_queues))
                     last_pass = await delays.count_unroutable(connection), own_queues
         except FAILURES as error:
-            log.warning("delayed jobs whose queue exists again are not in it yet: %s; trying again", error)
+            log.warning(
+                "some delayed jobs became due while their queue did not exist, and cannot be moved into it yet. "
+                "Postroom keeps trying. Reason: %s",
+                error,
+            )
         misses = misses + 1 if waiting is None else 0
         await asyncio.sleep(random.uniform(0.5, 1.5) * backoff(misses + 1, CHECK_INTERVAL, 1.0, MAX_CHECK_INTERVAL))
 
@@ -157,7 +161,9 @@ async def _free(connection: AMQPConnection) -> None:
     await declare_all(connection, [delays.FREED])
     if missing:
         log.warning(
-            "delayed jobs of queues that do not exist blocked others, and were set aside: %s", sorted(missing)
+            "delayed jobs were set aside, because their queues do not exist and they blocked other delayed jobs. "
+            "They run once a worker serves these queues again: %s",
+            sorted(missing),
         )
 
 

@@ -79,7 +79,9 @@ class SQLiteRegistration:
             self.socket = wake.WakeSocket(self._path)
             if self.socket.trouble and not earlier_trouble:
                 log.warning(
-                    "the wake-up socket cannot be opened (%s): new jobs are seen within 0.5 s", self.socket.trouble
+                    "the wake-up socket cannot be opened (%s), so this worker polls for new jobs instead. They "
+                    "start up to 0.5 s later, and nothing else is affected",
+                    self.socket.trouble,
                 )
         return self._lock.name, self.socket.address
 

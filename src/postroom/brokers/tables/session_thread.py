@@ -241,7 +241,11 @@ class SessionThread(ABC, Generic[S]):
         try:
             self._leave()
         except self.errors as error:
-            self._trouble.log.warning("%s; the jobs that it holds come back by themselves", self._failed(error)[0])
+            self._trouble.log.warning(
+                "the worker could not disconnect cleanly: %s. Its unfinished jobs return to their queues "
+                "automatically",
+                self._failed(error)[0],
+            )
 
     def _end(self, failure: BrokerError | None) -> None:
         """Fails the remaining commands, disconnects, and resolves the futures, however the thread has ended."""

@@ -73,7 +73,11 @@ def _programs(
 async def _ask_after_save(app: str, before: Application) -> Application:
     """Prints ``before.mistake``, and returns the application's description from a new import. If that still has the
     same mistake, it first waits until a file is saved."""
-    show(f"{before.mistake}\nwaiting for a file to be saved", file=sys.stderr, flush=True)
+    show(
+        f"{before.mistake}\nFix the error. Postroom is waiting for a file to be saved, and then tries again",
+        file=sys.stderr,
+        flush=True,
+    )
     saved = asyncio.Event()
     watching = asyncio.ensure_future(watch_sources(before.folders, saved.set))
     await asyncio.sleep(0)  # so that watching begins

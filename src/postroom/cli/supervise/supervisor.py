@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.formatting import describe_duration
 from postroom.base.policy.blame import signal_name
 from postroom.base.policy.retry import HEALTHY_AFTER, restart_delay
 from postroom.base.system.child_processes import ignores_sighup
@@ -108,11 +109,11 @@ class Supervisor:
             run_time = time.monotonic() - started
             failures = failures + 1 if run_time < HEALTHY_AFTER else 1
             delay = restart_delay(failures - 1, random.random())
-            text = f"{ending} after {run_time:.1f} s; it is started again in {delay:.1f} s"
+            text = f"{ending} after {describe_duration(run_time)}. It is started again in {describe_duration(delay)}"
             if failures % CRASH_LOOP == 0:
                 text += (
-                    f"\nit has not lasted {HEALTHY_AFTER:.0f} s in {failures} attempts; its output says why."
-                    f" Its command is {' '.join(program.command)}"
+                    f"\nIt has ended within {describe_duration(HEALTHY_AFTER)} in {failures} attempts in a row. Its "
+                    f"output above says why. Its command is {' '.join(program.command)}"
                 )
             for line in text.splitlines():
                 self._output.line(program.name, line.encode())

@@ -48,13 +48,18 @@ async def start_first_executor(
         except DeclarationError as error:
             if not reload:
                 raise DeclarationError(f"{app_name} cannot be started:\n{error}") from None
-            log.error("%s cannot be started:\n%s\nwaiting for a file to be saved", app_name, error)
+            log.error(
+                "%s cannot be started:\n%s\nFix the error. The worker is waiting for a file to be saved, and then "
+                "tries again",
+                app_name,
+                error,
+            )
             await sources.wait_for_save()
             continue
         except ChildProcessError as error:
             if until_empty:
                 raise DeclarationError(f"{app_name} cannot be imported: {error}") from None
             if failure_count == 0:
-                log.error("cannot import %s: %s; Postroom keeps trying", app_name, error)
+                log.error("cannot import %s: %s. No job runs yet, and Postroom keeps trying", app_name, error)
         await asyncio.sleep(restart_delay(failure_count, random.random()))
         failure_count += 1

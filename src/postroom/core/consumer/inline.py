@@ -231,7 +231,11 @@ class InlineConsumer:
     def buried(self, event: Delivery, errors: list[BaseException]) -> None:
         """Logs the exceptions that the ``on_buried`` hooks raised for this event."""
         for error in errors:
-            log.error("%s: an on_buried function raised an error", describe_event(event), exc_info=error)
+            log.error(
+                "%s: an on_buried function raised an error, and is not called again for this dead letter",
+                describe_event(event),
+                exc_info=error,
+            )
 
     def start(self, queue: str) -> OutcomeReport:
         """Starts the lifespans and the queue's handler, and returns the handler's ``OutcomeReport``. Exceptions from

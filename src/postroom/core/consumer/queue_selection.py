@@ -74,13 +74,20 @@ def select_queues_after_reload(declared: Declared, selection: QueueSelection) ->
         names = _expand_names(declared, selection, queues_by_name, groups)
         for name in names:
             if name not in queues_by_name:
-                log.warning("%r is no longer declared: remove it from this worker's command before a restart", name)
+                log.warning(
+                    "the queue %r is no longer declared in the new code. Remove it from this worker's command, or "
+                    "the next restart will fail",
+                    name,
+                )
         selected_queues = _with_companions([name for name in names if name in queues_by_name], queues_by_name)
     else:
         selected_queues = _select_default_queues(declared, selection)
     remaining_queues = _without_excluded(selected_queues, selection, queues_by_name, groups)
     if not remaining_queues:
-        log.warning("the new code has no queue for this worker, which is idle until a reload brings one")
+        log.warning(
+            "the new code has no queue for this worker, so the worker is idle until a reload adds one. Stop it if "
+            "you no longer need it"
+        )
     return remaining_queues
 
 
@@ -115,7 +122,8 @@ def _select_default_queues(declared: Declared, selection: QueueSelection) -> lis
     """Returns all queues or the shared ones, and warns about queues without a handler."""
     if declared.without_worker:
         log.warning(
-            "no handler here for %s: handlers are found %s",
+            "this worker does not run %s, because it found no job or worker class for that. Postroom looks for them "
+            "%s",
             abbreviate_names(declared.without_worker),
             HANDLER_LOCATIONS,
         )
@@ -135,7 +143,9 @@ def _select_named_queues(
         if name in groups:
             raise UnknownQueue(f"{name!r} is a group, and not a queue: write postroom worker {name}")
         if name in declared.without_worker:
-            raise UnknownQueue(f"no handler here for {name}: handlers are found {HANDLER_LOCATIONS}")
+            raise UnknownQueue(
+                f"no job or worker class was found for {name}. Postroom looks for them {HANDLER_LOCATIONS}"
+            )
         short_name = name.removeprefix(CELERY_PREFIX)
         if short_name in queues_by_name:
             raise UnknownQueue(

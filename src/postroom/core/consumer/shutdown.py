@@ -134,7 +134,10 @@ class Shutdown:
         await recording_task
         await self._disconnect()
         if unfinished_names:
-            log.warning("stopped; not finished, and back in the queue: %s", abbreviate_names(unfinished_names))
+            log.warning(
+                "stopped. These jobs had not finished, and are back in the queue: %s",
+                abbreviate_names(unfinished_names),
+            )
         else:
             log.info("stopped")
 
@@ -162,7 +165,10 @@ class Shutdown:
                 executor.interrupt_for_shutdown()
             await asyncio.sleep(INTERRUPT_INTERVAL)
         if blocked_names := self._describe_running_events():
-            text = "killed before their cleanup has ended, perhaps because they are blocked in a call: %s"
+            text = (
+                "these jobs were killed before their cleanup had ended, because they did not stop for the shutdown: "
+                "%s. They may have been blocked in a call without a timeout"
+            )
             log.warning(text, abbreviate_names(blocked_names))
 
     def _describe_running_events(self) -> list[str]:

@@ -58,7 +58,10 @@ class UnimportedSearch:
             with closing(self._process):
                 warnings = self._process.call(self._scope, TIMEOUT)
         except NoAnswer as error:
-            warnings = [f"the search for unimported jobs has failed: {error}; `postroom doctor` repeats it"]
+            warnings = [
+                f"the search for jobs that the application does not import has failed: {error}. The worker is not "
+                "affected. Run `postroom doctor` to repeat the search"
+            ]
         self._end(warnings)
 
     def _end(self, warnings: list[str]) -> None:

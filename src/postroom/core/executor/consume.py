@@ -154,7 +154,11 @@ def end_part(
         return []
     report.scoreboard.mark_all([item.place for item, _, _ in unfinished], SENT)
     if not unfinished:
-        log.error("a batch of %s raised an error after all its jobs were done", report.runner.name, exc_info=error)
+        log.error(
+            "a batch of %s raised an error after all its jobs were done, so none of them is retried",
+            report.runner.name,
+            exc_info=error,
+        )
     drop_tracebacks(error)
     if done:
         report.done(done_in_order, time.monotonic() - started, idle=True)

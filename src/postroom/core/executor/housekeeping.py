@@ -113,7 +113,7 @@ class Housekeeping:
         try:
             thread.start()
         except RuntimeError as error:  # the process may have no more threads
-            log.warning("housekeeping (%s) cannot start, and is tried again later: %s", name, error)
+            log.warning("background maintenance (%s) cannot start, and is tried again later: %s", name, error)
 
     def _try(self, name: str, work: Callable[[], None]) -> None:
         """Calls ``work``. Only the first of its consecutive failures is logged."""
@@ -122,7 +122,7 @@ class Housekeeping:
         except Exception as error:  # the application's code runs when it connects
             if name not in self._failing:
                 trace = None if isinstance(error, PostroomError) else error
-                text = "housekeeping (%s) has failed, which affects no job, and is tried again later: %s"
+                text = "background maintenance (%s) has failed, which affects no job, and is tried again later: %s"
                 log.warning(text, name, error, exc_info=trace)
             self._failing.add(name)
         else:

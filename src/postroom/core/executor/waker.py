@@ -140,7 +140,11 @@ class Waker:
             try:
                 process_tree.terminate(self._check(), CHILD_GRACE)
             except OSError as error:
-                log.warning("an interrupted job could not be woken from a blocking call: %s", error)
+                log.warning(
+                    "a job was told to stop, but could not be woken from a blocking call. Unless the call returns, "
+                    "its process is killed. Reason: %s",
+                    error,
+                )
                 return
 
     def _check(self) -> set[Process]:
@@ -224,9 +228,9 @@ class Waker:
 def _warn_once_if_blind() -> None:
     if not are_waits_visible():
         log.warning(
-            "an interrupted job is blocked in a call, and this system does not show what a thread waits for, as in"
-            " gVisor. Unless the call returns, its process is killed without the job's cleanup. Give the call a"
-            " timeout of its own%s",
+            "a job was told to stop, but is blocked in a call that Postroom cannot interrupt on this system (for "
+            "example, gVisor). Unless the call returns, its process is killed without the job's cleanup. Give the "
+            "call a timeout of its own%s",
             thread_safety.advice(),
         )
 

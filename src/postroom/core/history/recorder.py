@@ -278,7 +278,11 @@ class HistoryRecorder:
     def _record_loss(self, since: float, until: float, reason: str) -> None:
         gap = self._lost
         if gap is None:
-            log.warning("the history lacks some attempts of this worker: %s", reason)
+            log.warning(
+                "the history lacks some attempts of this worker, because %s. The jobs are not affected, but "
+                "searches will miss these attempts",
+                reason,
+            )
             gap = self._lost = GapRow(new_id(), since, until, "overflow", " ".join(self.queues))
         gap.since = min(gap.since, since)
         gap.until = max(gap.until, until)

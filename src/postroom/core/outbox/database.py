@@ -126,7 +126,11 @@ class OutboxDatabase:
         except Exception as error:  # noqa: BLE001 - a pool may raise anything
             import logging  # postroom queues --help does without
 
-            logging.getLogger("postroom").warning("closing the outbox in database %r: %s", self.name, error)
+            logging.getLogger("postroom").warning(
+                "the connection to the outbox in database %r could not be closed cleanly, which affects no job: %s",
+                self.name,
+                error,
+            )
 
     def writable(self) -> bool:
         """Returns False for a read-only database, such as a replica, whose outbox is drained on its primary."""

@@ -61,7 +61,7 @@ def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
             return True
         import logging  # every command imports this module, and must start fast
 
-        text = "Postroom ignores %s.%s, because %s; pass %s=… to assign_queue to say what applies"
+        text = "Postroom ignores %s.%s, because %s. To set that option, pass %s=… to assign_queue"
         logging.getLogger("postroom").warning(text, target.__qualname__, attribute, reason, option)
         return False
 
@@ -156,7 +156,7 @@ def _find_uncalled_hooks(handler: object, instance: object) -> Iterator[str]:
     called = {*_names_used(type(handler)), *_names_used(type(instance))}
     for hook in hooks:
         if hook not in called:
-            yield f"Postroom never calls {type(instance).__qualname__}.{hook}; {_HOOKS[hook]}"
+            yield f"Postroom never calls {type(instance).__qualname__}.{hook}. Instead, {_HOOKS[hook]}"
 
 
 def _find_late_options(handler: object, instance: object, options: HandlerOptions) -> Iterator[str]:
@@ -168,18 +168,21 @@ def _find_late_options(handler: object, instance: object, options: HandlerOption
         if isinstance(value, int | float | None) and value != effective_value:
             yield (
                 f"Postroom ignores self.{attribute} = {value}, because it reads the options before it creates an "
-                f"instance; set {attribute} on the class {type(instance).__qualname__}"
+                f"instance. Instead, set {attribute} on the class {type(instance).__qualname__}"
             )
 
 
 def _find_unserved_shard(handler: object, instance: object, queue: str) -> Iterator[str]:
     class_name = type(instance).__qualname__
     if WORKER_NUM in os.environ and "worker_num" in _parameters_of_constructor(handler):
-        yield f"Postroom does not pass worker_num to {class_name}.__init__; read self.worker_num, or {_USE_ZULIP}"
+        yield (
+            f"Postroom does not pass worker_num to {class_name}.__init__. Instead, read self.worker_num, or "
+            f"{_USE_ZULIP}"
+        )
     shard = vars(instance).get("queue_name")
     if isinstance(shard, str) and shard != queue:
         yield (
-            f"{class_name} sets self.queue_name to {shard!r}, but still consumes {queue!r}; to serve a shard, add "
+            f"{class_name} sets self.queue_name to {shard!r}, but still consumes {queue!r}. To serve a shard, add "
             f'@assign_queue("{shard}") to the class, and pass --queue_name={shard} without --worker_num'
         )
 

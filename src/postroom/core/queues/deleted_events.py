@@ -57,7 +57,12 @@ class DeletedEvents:
 
     def __exit__(self, *_: object) -> None:
         if not self._has_room():
-            log.warning("%s: only the first %d deleted jobs are recorded as cancelled", self._queue, len(self.events))
+            log.warning(
+                "%s: only the first %d deleted jobs are recorded as cancelled. The others are deleted too, but "
+                "their status will not say so",
+                self._queue,
+                len(self.events),
+            )
         report_cancelled(self._broker, self._queue, list(self.events.values()), Cause.DELETED, self._reason)
 
 
@@ -83,7 +88,13 @@ def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool
             return
         reports = [] if running else broker.reports({queue: 0}, ANSWER_TIMEOUT)
     except PostroomError as error:
-        log.warning("%s %s may be cancelled, which cannot be recorded: %s", queue, event_id, error)
+        log.warning(
+            "%s %s may have been cancelled, but the broker could not confirm that, so its status may not say so. "
+            "Reason: %s",
+            queue,
+            event_id,
+            error,
+        )
         return
     if all(started.event != event_id for report in reports for started in report.running):
         report_cancelled(broker, queue, [_unread(event_id)], Cause.MARKED)
@@ -105,7 +116,12 @@ def report_cancelled(
             for event in events:
                 extension.on_ended(Ending(broker, queue, event, cause, reason))
         except Exception:
-            log.exception("%s %s is cancelled, but whoever waits for it was not told", queue, event.id)
+            log.exception(
+                "%s %s is cancelled, but a flow or caller that waits for its result was not told, and may keep "
+                "waiting",
+                queue,
+                event.id,
+            )
 
 
 def _unread(event_id: str) -> Message:

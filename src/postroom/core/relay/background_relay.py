@@ -169,7 +169,11 @@ class BackgroundRelay:
             try:
                 start(self._run, "postroom-background-relay")
             except RuntimeError as error:  # the process ends, or may have no more threads
-                log.warning("committed jobs are left to the relay: %s", error)
+                log.warning(
+                    "committed jobs stay in the outbox until postroom relay sends them to the broker, because this "
+                    "process cannot start a thread: %s",
+                    error,
+                )
                 return
             self._threads += 1
 
@@ -245,7 +249,11 @@ class BackgroundRelay:
             self._attempts.failed(outbox_queue, error)
             return True
         except Exception:  # a bug
-            log.exception("the committed jobs for %s are left to the relay", queue)
+            log.exception(
+                "the committed jobs for %s stay in the outbox until postroom relay sends them to the broker, "
+                "because of the error below",
+                queue,
+            )
             return False
         self._attempts.succeeded(outbox_queue)
         return outcome is DrainOutcome.MORE

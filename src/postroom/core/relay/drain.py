@@ -144,7 +144,13 @@ class Attempts:
         failures = self._failed.get(place, (0, 0.0))[0] + 1
         self._failed[place] = failures, monotonic() + outbox_delay(failures, random.random())
         if failures == 1:
-            log.warning("outbox %s: the jobs for %s are waiting: %s", place[0], place[1] or "any queue", error)
+            log.warning(
+                "outbox %s: the jobs for %s are waiting, because they cannot be sent to the broker. They are not "
+                "lost, and Postroom keeps trying. Reason: %s",
+                place[0],
+                place[1] or "any queue",
+                error,
+            )
 
     def succeeded(self, place: OutboxQueue) -> None:
         """Resets the queue's failures, and logs its recovery if it had any."""

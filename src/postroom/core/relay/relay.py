@@ -48,7 +48,12 @@ def relay(sources: list[OutboxSource], stopped: Callable[[float], bool]) -> None
             watch.result()
     ended, left = wait(watches, SHUTDOWN_TIMEOUT)
     for watch in left:
-        log.warning("%s has not ended in %g s, and is abandoned", watches[watch], SHUTDOWN_TIMEOUT)
+        log.warning(
+            "the thread %s has not ended in %g s, so the relay exits without it. Unsent jobs stay in the outbox for "
+            "the next relay",
+            watches[watch],
+            SHUTDOWN_TIMEOUT,
+        )
     for watch in ended:
         watch.result()
 

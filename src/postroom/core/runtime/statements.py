@@ -226,4 +226,8 @@ def _warn_on_error() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - each driver has exceptions of its own
-        log.warning("a database statement of an interrupted job could not be cancelled, and may go on: %s", error)
+        log.warning(
+            "a database statement of an interrupted job could not be cancelled, and may still be running in the "
+            "database. Reason: %s",
+            error,
+        )

@@ -53,7 +53,10 @@ def _advance_schedules(now: datetime) -> None:
             # Tried again at the next call, until somebody has mended it. The others must not wait for that.
             changes = {"problem": describe_error(error)}
             if schedule.problem != changes["problem"]:
-                log.exception("the schedule %r cannot enqueue its jobs", schedule.name)
+                log.exception(
+                    "the schedule %r cannot enqueue its jobs. Fix the error below. Postroom keeps trying",
+                    schedule.name,
+                )
         Schedule._default_manager.filter(pk=schedule.pk).update(**changes)
 
 

@@ -116,5 +116,10 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
         return call_with_timeout(ask, "postroom-cancel", timeout)
     except (BrokerError, SettingsError, TimeoutError) as error:  # a transaction must work without the broker
         reason = str(error) or "the broker does not answer"
-        log.warning("if %s has a flow that waits, it is not cancelled: import its module here (%s)", queue, reason)
+        log.warning(
+            "this process cannot tell whether %s is a flow (%s). If it is, and the flow is waiting, it is not "
+            "cancelled. Import the module that defines it, and cancel again",
+            queue,
+            reason,
+        )
         return False

@@ -316,7 +316,11 @@ class FlowStore:
                 import logging  # A command's --help imports this module.
 
                 logging.getLogger("postroom").warning(
-                    "the cancelled steps of %s stay in %s until their turn: %s", self.queue, queue, error
+                    "the cancelled steps of %s could not be removed from the queue %s. They will not run, because a "
+                    "worker discards each one when it gets it. Reason: %s",
+                    self.queue,
+                    queue,
+                    error,
                 )
 
     def _has_flows(self, queue: str) -> bool:

@@ -219,7 +219,12 @@ class OutputWriter:
             return
         state.size += len(chunk) + 1
         if state.size > MAX_OUTPUT_BYTES:
-            log.warning("%s has written %d MB of output; the rest is discarded", self._label, MAX_OUTPUT_BYTES / 1e6)
+            log.warning(
+                "%s has written %d MB of output, which is the limit. The job continues, but the rest of its output "
+                "is discarded",
+                self._label,
+                MAX_OUTPUT_BYTES / 1e6,
+            )
             chunk = TRUNCATED
         self._buffer.append((destination, chunk))
         if not self._is_scheduled and self._thread is not None:

@@ -159,7 +159,11 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
             )
     except PostroomError as error:
         log.warning(
-            "%s %s has ended without a result, which cannot be recorded: %s", ending.queue, ending.message.id, error
+            "%s %s has ended without a result, and that cannot be recorded. A caller that waits for its result may "
+            "time out. Reason: %s",
+            ending.queue,
+            ending.message.id,
+            error,
         )
 
 

@@ -110,7 +110,9 @@ def _advance(
         ]
     except Exception as error:  # A deploy may mend it. The others must not wait for that.
         if schedule.problem != describe_error(error):
-            log.exception("the schedule %r cannot enqueue its job", schedule.name)
+            log.exception(
+                "the schedule %r cannot enqueue its job. Fix the error below. Postroom keeps trying", schedule.name
+            )
         return replace(schedule, problem=describe_error(error), retry_at=retry_at)
     if outgoing:
         messages[queue.name] += outgoing

@@ -33,7 +33,11 @@ class WriteThrough(Extension):
                     f"the change of a schedule is enqueued, but may not be stored yet. It is safe to repeat: {error}",
                     [message.id for message in messages],
                 ) from error
-            log.warning("the change of a schedule waits for a worker, as this process cannot store it: %s", error)
+            log.warning(
+                "the change of a schedule takes effect only when a worker applies it, because this process cannot "
+                "store it: %s",
+                error,
+            )
 
 
 def _changes(messages: Sequence[Message]) -> Iterator[tuple[Message, ScheduleEvent]]:

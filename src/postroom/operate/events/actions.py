@@ -53,9 +53,11 @@ SEARCH_ACTIONS: Final = {
     "cancel": BulkAction(
         states=(EventState.READY, EventState.DELAYED, FLOWS),
         done="cancelled",
-        effect="Jobs that have not started are deleted for good, and flows that have begun compensate their steps.",
+        effect=(
+            "Jobs that have not started are deleted permanently, and flows that have begun compensate their steps."
+        ),
     ),
-    "drop": BulkAction(states=(EventState.DEAD,), done="dropped", effect="Dead letters are deleted for good."),
+    "drop": BulkAction(states=(EventState.DEAD,), done="dropped", effect="Dead letters are deleted permanently."),
 }
 
 

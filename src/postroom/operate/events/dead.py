@@ -175,7 +175,8 @@ def _resolve_prefix(broker: Broker, queue: str, prefix: str, candidate_ids: Coll
         return prefix
     if not candidate_ids:
         raise PostroomError(
-            f"queue {queue!r} has no dead letter whose id begins with {prefix!r}; see: postroom dead list {queue}"
+            f"queue {queue!r} has no dead letter whose id begins with {prefix!r}. To list them, run: postroom dead "
+            f"list {queue}"
         )
     if len(candidate_ids) > 1:
         raise PostroomError(

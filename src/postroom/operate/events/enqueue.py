@@ -70,7 +70,7 @@ def rerun_obstacle(story: EventStory) -> str:
         return "it is a task of Celery. Call the task again, or use celery call"
     attempt = _attempt_with_call(story)
     if attempt is None:
-        return f"the history has not kept its whole arguments; {story.details_advice}"
+        return f"the history has not kept all its arguments ({story.details_advice})"
     if not _is_declared(story.queue, attempt.name):
         return "this process does not know it as a job, a flow or a task of Django"
     return ""

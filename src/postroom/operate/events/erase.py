@@ -50,13 +50,13 @@ MIN_LENGTH: Final = 3
 """A shorter value needs the name of its field, because it would match the events of many people."""
 
 NEVER_ERASED: Final = (
-    "Postroom cannot erase the value from logs, backups and disk space that the database has not reused yet, from "
-    "binary or encoded payloads, from live events and the ids of finished jobs before they expire, from attempts "
-    "that a worker could not write to the history yet, or from jobs that are enqueued meanwhile. If an error "
-    "message has the value as an ordinary word, it may stay in the list of problems, and in the record of alerts "
-    "for at least 7 days after the problem is resolved. A finished job is found only by what is kept of it, and "
-    "another result backend of Celery is not searched. Positional arguments have names only in Celery's and Django's "
-    "tasks, so user_id=7 misses them elsewhere; args=7 matches that value in any position."
+    "Postroom cannot erase the value from these places:\n- logs, backups and disk space that the database has not "
+    "reused yet\n- binary or encoded payloads\n- live events and the ids of finished jobs, before they expire\n- "
+    "attempts that a worker could not write to the history yet, and jobs that are enqueued meanwhile\n- a Celery "
+    "result backend other than Postroom's\nIf an error message has the value as an ordinary word, it may stay in "
+    "the list of problems, and in the record of alerts for at least 7 days after the problem is resolved.\nA "
+    "finished job is found only by what is kept of it. Positional arguments have names only in Celery's and "
+    "Django's tasks, so user_id=7 misses them elsewhere. To match that value in any position, erase args=7."
 )
 AGAIN: Final = "erase again"
 PAGE_SIZE: Final = 500
@@ -151,7 +151,8 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
     erasure.stage = Stage.ALL
     if not knows_application:
         erasure.left.append(
-            "The application's database and, on RabbitMQ, its queues are not known: name it with --app MODULE."
+            "The application's database and, on RabbitMQ, its queues were not searched. Name the application with "
+            "--app MODULE, and erase again."
         )
     # The places are in the order in which an event passes them, so that it cannot slip into one that is done.
     for source in relayed_sources():
@@ -161,7 +162,10 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
     eraser.find_latest_jobs()
     eraser.erase_from_extensions()
     if delete and erasure.has_failed:
-        erasure.left.append(f"The history keeps the value, because it leads to what was not reached: {AGAIN}.")
+        erasure.left.append(
+            "The history keeps the value for now, because Postroom needs it to find the data that could not be "
+            f"erased. Fix the errors above, and {AGAIN}."
+        )
     else:
         eraser.erase_from_history(keeps_links=delete and not knows_application)
     eraser.report_missed_parts()
@@ -323,7 +327,8 @@ class _CoreEraser:
             if unread_count > 0:
                 hidden_jobs = f"{pluralize(unread_count, 'ready job')} of {queue}, nor those that workers hold"
             self._erasure.left.append(
-                f"RabbitMQ does not show {hidden_jobs}: {AGAIN} when the jobs that wait now have run."
+                f"RabbitMQ does not show {hidden_jobs}, so they may still contain the value. Wait until they have "
+                f"run, and {AGAIN}."
             )
 
     def _cancel_events(self, queue: str, states_by_id: Mapping[str, EventState], deleted_ids: set[str]) -> None:
@@ -344,7 +349,8 @@ class _CoreEraser:
         started_count = outcomes[CancelOutcome.TOO_LATE] + outcomes[CancelOutcome.UNCONFIRMED]
         if started_count:
             self._erasure.left.append(
-                f"{pluralize(started_count, 'job')} of {queue} had started: {AGAIN} after their end."
+                f"{pluralize(started_count, 'job')} of {queue} had started, and may store the value again. Wait for "
+                f"the end of these jobs, and {AGAIN}."
             )
         marked_count = outcomes[CancelOutcome.MARKED]
         if marked_count:
@@ -396,7 +402,9 @@ class _CoreEraser:
             if not self._history.selects(attempt):
                 return False
             if keeps_links and (self._broker.results is None or has_tasks(attempt.queue)):
-                self._erasure.left.append(f"The history of {attempt.queue} keeps the value until then.")
+                self._erasure.left.append(
+                    f"The history of {attempt.queue} keeps the value until you erase again with --app MODULE."
+                )
                 return False
             return True
 
@@ -457,7 +465,8 @@ class _CoreEraser:
         all_answered = have_all_answered(reports, {queue: count for queue, count in consumers.items() if count})
         if not all_answered:
             self._erasure.left.append(
-                f"A worker does not answer, or runs with --in-process, and may yet write to the history: {AGAIN}."
+                "A worker does not answer, or runs with --in-process, and may yet write the value to the history. "
+                f"Wait a moment, and {AGAIN}."
             )
         # Release 0.3 does not report its progress. Such a consumer, or a silent one, gets time for a write.
         if not all_answered or any(report.history is None for report in reports):
@@ -471,7 +480,8 @@ class _CoreEraser:
                 return
             if time.monotonic() >= deadline:
                 self._erasure.left.append(
-                    f"The history lacks attempts that {min(target_counts)} could not write: {AGAIN}."
+                    f"The worker {min(target_counts)} could not write its latest attempts to the history yet, and "
+                    f"they may contain the value. Wait until it has, and {AGAIN}."
                 )
                 return
             time.sleep(POLL_INTERVAL)
@@ -483,5 +493,6 @@ class _CoreEraser:
             self._erasure.counts["mentions in the audit log"] += count
         elif count:
             self._erasure.left.append(
-                f"The audit log has {pluralize(count, 'mention')}, which RabbitMQ keeps for at least 7 days."
+                f"The audit log has {pluralize(count, 'mention')} of the value, which RabbitMQ keeps for at least 7 "
+                "days. Postroom cannot erase them earlier."
             )

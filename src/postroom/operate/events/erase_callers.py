@@ -50,8 +50,8 @@ def describe_later_records(callers: list[Caller], value: Value) -> list[str]:
     """Returns a sentence for each queue whose history may get the value when a caller ends."""
     queues = {queue for queue, message in callers if _may_be_recorded(queue, message, value)}
     return [
-        f"The history may get the value among the arguments of {queue}, which has called erase. Declare it with "
-        "keep_details=False and without search_by, or erase again after its end."
+        f"A job of {queue} has called erase, and the history may record the value among that job's arguments. "
+        "Declare it with keep_details=False and without search_by, or erase again after it has ended."
         for queue in sorted(queues)
     ]
 

@@ -129,8 +129,8 @@ class HistorySearch:
             ids = {attempt.id for attempt in attempts if self._may_keep_data(attempt)}
             if ids:
                 yield (
-                    f"The flow {flow_id} of {queue} may work for others too, so the data of "
-                    f"{pluralize(len(ids), 'step')} without the value is kept. To erase it, erase the flow's id."
+                    f"The flow {flow_id} of {queue} may work for others too, so Postroom has kept the data of "
+                    f"{pluralize(len(ids), 'step')} without the value. To erase that too, erase the flow's id."
                 )
         for (queue, flow_id), moment in self._parents.items():
             if self._jobs.has(job_key(queue, flow_id), moment) or (queue, flow_id) in self._erasure.callers:
@@ -138,8 +138,8 @@ class HistorySearch:
             results = find_results(self._erasure.broker, queue)
             if results is not None and results.one(flow_id) is not None:
                 yield (
-                    f"The flow {flow_id} of {queue} lacks the value, but may keep the result and the output of a "
-                    "step that has it. If the flow works for nobody else, erase its id."
+                    f"The flow {flow_id} of {queue} does not contain the value, but may keep the result and the "
+                    "output of a step that does. If the flow works for nobody else, erase its id."
                 )
 
     def _may_keep_data(self, step: RecordedAttempt) -> bool:

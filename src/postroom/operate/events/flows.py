@@ -154,7 +154,9 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
         )
     event = flow.record.event or _event_from_dead_letter(broker, queue, flow_id)
     if event is None:
-        raise PostroomError(f"{refusal} before it has woken, because an earlier version has put it to sleep")
+        raise PostroomError(
+            f"{refusal} until its sleep has ended, because an earlier version of Postroom began that sleep"
+        )
     steps = [name for name, step_time in step_times.items() if step_time >= step_times[step]]
     notifications = []
     for row in rows:

@@ -98,8 +98,8 @@ def _refuse_lost_pauses(source: Broker, target: Broker, queues: list[str]) -> No
     for queue in source.controls.queues():
         if queue in queues and paused_keys(source.controls, queue):
             raise PostroomError(
-                f"queue {queue!r} has paused keys, whose jobs would start on RabbitMQ: resume these keys first; "
-                f"postroom limits {queue} --broker URL lists them"
+                f"queue {queue!r} has paused keys, whose jobs would start on RabbitMQ, because it cannot pause a "
+                f"key. Resume these keys first. To list them, run: postroom limits {queue} --broker URL"
             )
 
 
@@ -111,11 +111,15 @@ def _copy_controls(source: Broker, target: Broker, summary: MovedEvents) -> None
     now = source.controls.now()
     is_queue_held = now < source.controls.queue_closed_until(queue) < math.inf  # A pause has no end.
     if held_keys(source.controls, queue, now) or is_queue_held:
-        summary.left_behind.append("its holds are not moved, so the held jobs may start now")
+        summary.left_behind.append(
+            "its holds are not moved, so jobs that were held back by Retry with a hold may start now"
+        )
     cursor = ("", "")
     while controls := source.controls.of_queue(queue, PAGE_SIZE, cursor):
         if target.controls is None:
-            summary.left_behind.append("RabbitMQ cannot keep its changed limits, so the declared ones apply")
+            summary.left_behind.append(
+                "RabbitMQ cannot keep the limits that were changed with postroom limits, so those in your code apply"
+            )
             return
         target.controls.change(controls)
         summary.controls += len(controls)

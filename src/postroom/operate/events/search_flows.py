@@ -30,7 +30,7 @@ def collect_flows(run: SearchRun) -> None:
 def _collect_from_queue(run: SearchRun, queue: str, deadline: float) -> None:
     results = find_results(run.broker, queue)
     if results is None:
-        raise PostroomError("they are in the application's database, so name it with --app MODULE.")
+        raise PostroomError("they are in the application's database. Name the application with --app MODULE.")
     flow_id = run.query.event or run.query.text
     if flow_id:  # An id is found at once, however many flows there are.
         row = results.one(flow_id)

@@ -18,9 +18,14 @@ def outbox_gaps(queue: str = "") -> list[str]:
     for outbox in read_outboxes():
         count = sum(backlog.depth for name, backlog in outbox.waiting.items() if queue in ("", name))
         if count:
-            gaps.append(f"The outbox of {outbox.name} is not searched, and holds {pluralize(count, 'job')}.")
+            gaps.append(
+                f"The outbox of {outbox.name} was not searched. It holds {pluralize(count, 'job')} that the broker "
+                "has not received yet."
+            )
         elif outbox.error and not outbox.make:
-            gaps.append(f"Jobs may wait in the outbox of {outbox.name}, which cannot be read.")
+            gaps.append(
+                f"Jobs may wait in the outbox of {outbox.name}, which cannot be read. Run postroom doctor to see why."
+            )
     return gaps
 
 
@@ -37,7 +42,7 @@ def describe_gaps(gaps: list[Gap]) -> list[str]:
 
 def _describe_gap(gap: Gap) -> str:
     if gap.kind == "pending":
-        return "What has ended in the last few seconds may not be recorded yet."
+        return "Jobs that ended in the last few seconds may not be recorded yet."
     end = format_time(gap.until, zone=True)
     if gap.since > 0 and gap.kind != "before":
         scope = f"between {format_time(gap.since, zone=True)} and {end}"
@@ -45,7 +50,7 @@ def _describe_gap(gap: Gap) -> str:
         scope = f"before {end}"
     if gap.queues:
         scope = f"in {abbreviate_queues(sorted(gap.queues))} {scope}"
-    return f"What ended {scope} is not known: {gap.reason}."
+    return f"Jobs that ended {scope} may be missing, because {gap.reason}."
 
 
 def abbreviate_queues(queues: list[str]) -> str:

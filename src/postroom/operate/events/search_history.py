@@ -68,7 +68,9 @@ class HistorySearch:
         self._run.result.routine_gaps.update(describe_gaps([gap for gap in gaps if gap.kind in routine_kinds]))
         if self._store.skips_late_writes:
             delay = format_duration(MAX_WRITE_DELAY)
-            self._run.add_gap(f"Attempts that were recorded over {delay} late, as after an outage, may be missing.")
+            self._run.add_gap(
+                f"Attempts that were recorded over {delay} late, for example after an outage, may be missing."
+            )
 
     def _add_hits(self, attempts: list[RecordedAttempt]) -> None:
         """Adds every attempt if only the history is searched. Otherwise an event has one hit, which shows its
@@ -178,8 +180,8 @@ class HistorySearch:
             return
         keys = "their whole id" if has_older else "their id, name and error"
         gap = (
-            f"In the history, jobs are found only by {keys}, by the fields that their queue names in search_by, and "
-            "by what the setting keep_details has kept."
+            f"Finished jobs are found only by {keys}, by the arguments that their queue lists in search_by, and by "
+            "the details that the setting keep_details keeps."
         )
         if has_older:
             gap += f" The latest {RECENT:,} attempts were searched in full."
@@ -188,9 +190,11 @@ class HistorySearch:
         main_queues = [queue for queue in self._run.queues if not role_of(queue).accompanies_flow]
         unindexed_queues = [queue for queue in main_queues if queue not in indexed_queues]
         if registry.queues() and unindexed_queues:
-            gap += f" No field is named for {abbreviate_queues(unindexed_queues)}."
+            gap += f" The option search_by is not set for {abbreviate_queues(unindexed_queues)}."
         if settings().keep_details is DetailLevel.NOTHING:
-            gap += ' Workers with keep_details="ids" or "failures" make integer and UUID arguments searchable.'
+            gap += (
+                ' To search future jobs by their integer and UUID arguments, set keep_details to "ids" or "failures".'
+            )
         self._run.add_routine_gap(gap)
 
 

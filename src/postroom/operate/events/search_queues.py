@@ -72,7 +72,9 @@ class QueueSearch:
         if self._held_hits or (hides_held_events and EventState.RUNNING in self._places):
             self._search_held_events()
         if hides_held_events and Phase.PREFETCHED in self._run.filter.phases:
-            self._run.add_routine_gap("RabbitMQ does not show prefetched jobs.")
+            self._run.add_routine_gap(
+                "RabbitMQ does not show prefetched jobs, which a worker has received but not started."
+            )
 
     def _plan_scans(self) -> list[_QueueScan]:
         total_delayed = self._count_searchable_delayed()
@@ -96,10 +98,16 @@ class QueueSearch:
         is_overview = len(run.query.states) > 2 and (run.query.parent or run.is_listing)
         if is_overview and not self._broker.shows_events:
             # Nobody has asked for these, and to read them would hold up the consumers.
-            run.add_gap("RabbitMQ's delayed jobs are only read if you search for them.")
+            run.add_gap(
+                "Retrying and scheduled jobs were not searched, because reading them slows RabbitMQ's workers down. "
+                "To include them, search for one of these states."
+            )
             return 0
         if count > MAX_DELAYED:
-            run.add_gap(f"The {pluralize(count, 'delayed job')} in RabbitMQ are too many to search.")
+            run.add_gap(
+                f"Retrying and scheduled jobs were not searched, because the {pluralize(count, 'delayed job')} in "
+                "RabbitMQ are too many to search."
+            )
             return 0
         return count
 
@@ -238,7 +246,7 @@ class QueueSearch:
         try:
             return self._broker.reports(counts, REPORT_TIMEOUT)
         except PostroomError as error:
-            self._run.add_gap(f"The workers could not be asked: {error}")
+            self._run.add_gap(f"Running jobs may be missing, because the workers could not be asked: {error}")
             return []
 
     def _mark_running_hits(self, reports: list[ConsumerReport]) -> set[EventKey]:
@@ -264,6 +272,6 @@ class QueueSearch:
 
     def _report_unnamed_events(self, queues: set[str], consequence: str) -> None:
         self._run.add_gap(
-            f"A worker names at most {MAX_RUNNING} running jobs of a queue, and only the first of a batch. "
-            f"The other jobs that workers of {abbreviate_queues(sorted(queues))} hold {consequence}."
+            f"Some jobs that workers of {abbreviate_queues(sorted(queues))} hold {consequence}. A worker reports at "
+            f"most {MAX_RUNNING} running jobs of a queue, and only the first job of a batch."
         )

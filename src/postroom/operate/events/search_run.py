@@ -135,7 +135,10 @@ class SearchRun:
         if self.query.time_range.includes(timestamp):
             return True
         if timestamp is None:
-            self.add_gap(f"Some {hit.state} jobs of {hit.queue} were left out, because their time is not known.")
+            self.add_gap(
+                f"Some {hit.state} jobs of {hit.queue} were left out, because their time is not known. Search "
+                "without a time range to see them."
+            )
         return False
 
     def _is_represented_by_flow(self, hit: SearchHit, flow_state: FlowState) -> bool:

@@ -151,7 +151,7 @@ def event_story(
         children = search_events(broker, SearchQuery(parent=event_id), MAX_CHILDREN, seconds_left)
     story.children = children
     if story.children.timed_out or not broker.shows_events:
-        story.gaps.append("Jobs that it has enqueued may be missing from the list until they have run.")
+        story.gaps.append("Jobs that this job has enqueued may be missing from the list until they have run.")
         story.routine_gaps.add(story.gaps[-1])
     return story
 
@@ -164,7 +164,7 @@ def _add_result(story: EventStory, facts: EventFacts) -> None:
     if facts.state is not EventState.DONE:
         return
     if facts.error:
-        story.gaps.append(f"It has succeeded, but {facts.error}.")
+        story.gaps.append(f"The job has succeeded, but {facts.error}.")
     else:
         story.result = facts.stored.row.body
 
@@ -216,7 +216,7 @@ def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: li
         since = time_in_id(story.id) or min(publish_times, default=None)
         gaps = store.gaps([story.queue], since or 0.0)
     except PostroomError as error:
-        story.gaps.append(f"Its attempts could not be read from the history: {error}")
+        story.gaps.append(f"The job's attempts could not be read from the history: {error}")
         return
     if _knows_start(facts, attempts):
         gaps = [gap for gap in gaps if gap.kind != "before"]
@@ -283,7 +283,7 @@ def _story_of_unknown_event(broker: Broker, event_id: str) -> EventStory:
         gaps = store_of(broker).gaps(None, time_in_id(event_id) or 0.0)
         return EventStory("", event_id, gaps=describe_gaps(gaps) + outbox_gaps())
     except PostroomError as error:
-        return EventStory("", event_id, gaps=[f"It may have ended, but the history could not be read: {error}"])
+        return EventStory("", event_id, gaps=[f"The job may have ended, but the history could not be read: {error}"])
 
 
 def _resolve_prefix(broker: Broker, queue: str, prefix: str, seconds: float) -> EventKey | None:

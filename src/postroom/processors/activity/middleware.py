@@ -66,7 +66,9 @@ def _count_view(request: HttpRequest, response: HttpResponse) -> HttpResponse:
             if user or agent is None or not is_robot(agent):
                 record_view(page, user, _client_type(agent or ""))
     except Exception:  # counting must never break the page
-        log.exception("a view of %s was not counted", request.path)
+        log.exception(
+            "a view of %s was not counted because of the error below. The response is not affected", request.path
+        )
     return response
 
 

@@ -90,7 +90,10 @@ class MailWorker(Worker[Mail]):
             try:
                 StoredMail.objects.filter(pk=event.stored).update(content=b"")
             except DatabaseError:  # not raised, because a retry would send the mail twice
-                log.exception("mail %d was sent, but is still stored", event.stored)
+                log.exception(
+                    "email %d was sent, but its content could not be deleted from the database. It is not sent again",
+                    event.stored,
+                )
         self._send_signal(mail_sent, mail, receipt.accepted)
 
     def _send_signal(self, signal: Signal, mail: Mail, recipients: Sequence[str], **more: str) -> None:

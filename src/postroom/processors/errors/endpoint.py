@@ -48,7 +48,10 @@ def collect(request: HttpRequest, project: int, read: Parser) -> HttpResponse:
         try:
             response = _receive(request, read)
         except Exception:
-            log.warning("an error report could not be read", exc_info=True)
+            log.warning(
+                "an error report from a client could not be read, so it is missing from the list of errors",
+                exc_info=True,
+            )
             response = _error_response(500, "the server's log says why")
     response["Access-Control-Allow-Origin"] = "*"  # the key controls access, and responses hold no private data
     response["Access-Control-Expose-Headers"] = "X-Sentry-Error, X-Sentry-Rate-Limits, Retry-After"

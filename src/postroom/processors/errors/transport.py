@@ -28,4 +28,7 @@ class QueueTransport(Transport):
             if event is not None:
                 collect(dict(event))
         except Exception:
-            log.warning("an error could not be collected", exc_info=True)
+            log.warning(
+                "an error of the application could not be collected, so it is missing from the list of errors",
+                exc_info=True,
+            )

@@ -122,7 +122,12 @@ def _evict_kinds(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
             once_first = stored.exclude(kind__in=known).order_by(GreaterThan(F("count"), 1), "last_seen")
             evicted = list(once_first.values_list("kind", flat=True)[: max(new_count, limit // 10)])
             ErrorKind.objects.filter(kind__in=evicted).delete()
-            log.warning("%d kinds of errors were deleted, because there are more than %d", len(evicted), limit)
+            log.warning(
+                "%d kinds of errors were deleted from the list of errors, because it keeps at most %d. The oldest "
+                "of those that occurred only once are deleted first",
+                len(evicted),
+                limit,
+            )
 
 
 def _new_kind(kind: str, event: ErrorOccurrences) -> ErrorKind:

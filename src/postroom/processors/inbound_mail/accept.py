@@ -36,7 +36,10 @@ def accept(sender: str, recipients: list[str], content: bytes) -> list[str]:
     except TooComplex as error:
         return [f"554 5.6.0 The mail is too complex: {error}"] * len(recipients)
     except Exception:  # a bug in the parser; the mail server keeps the mail until it is fixed
-        log.exception("a mail cannot be parsed, so its server will deliver it again")
+        log.exception(
+            "an incoming email cannot be parsed, so the sending server will deliver it again. Please report the "
+            "error below as a bug in Postroom"
+        )
         return [TEMPORARY_FAILURE] * len(recipients)
     if len(mail.headers.get_all("received", [])) > MAX_HOPS:
         return ["554 5.4.6 Mail loop detected"] * len(recipients)
@@ -58,6 +61,10 @@ def _publish(event: UnparsedMail, mail: MimePart) -> str:
     try:
         queue_json_publish(inbound_mails, event, event_id=event_id, outbox=False)
     except PostroomError as error:
-        log.warning("a mail is not accepted yet, so its server will deliver it again: %s", error)
+        log.warning(
+            "an incoming email is not accepted yet, because it cannot be enqueued. The sending server will deliver "
+            "it again. Reason: %s",
+            error,
+        )
         return TEMPORARY_FAILURE
     return f"250 2.0.0 Accepted as {event_id[:16]}"

@@ -110,7 +110,7 @@ def measure(execute: Callable[..., Any], sql: Any, params: Any, many: bool, cont
             if seconds >= SLOW_THRESHOLD:
                 _record_slow(queries, _sql_text(sql, context), seconds, context)
         except Exception:
-            log.exception("a query was not measured")
+            log.exception("a query was not measured for the list of slow queries. The query itself is not affected")
 
 
 def _sql_text(sql: Any, context: dict[str, Any]) -> str:

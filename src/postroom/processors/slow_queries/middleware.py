@@ -55,4 +55,7 @@ def _track_queries(request: HttpRequest) -> Iterator[None]:
                 user_id = "" if user is None else id_of(user)[:64]
                 collect(measured, page, user_id)
         except Exception:  # collecting must never break the page
-            log.exception("the slow queries of %s were not collected", request.path)
+            log.exception(
+                "the slow queries of %s were not collected because of the error below. The response is not affected",
+                request.path,
+            )

@@ -31,8 +31,8 @@ def forward_calls(broker: Broker) -> Generator[None, None, None]:
         target = _shared_queue_of(paths.get(name, name.removeprefix(OWN_QUEUE_PREFIX)))
         if target is None:
             log.warning(
-                "calls wait in the queue %r, whose task this worker does not have: define a task of that name "
-                "until they have run, or purge the queue",
+                "calls wait in the queue %r, but this worker has no task of that name. Define the task again until "
+                "they have run, or purge the queue",
                 name,
             )
         else:
@@ -54,7 +54,7 @@ def _forward_queue(broker: Broker, name: str, target: str) -> Generator[None, No
         yield
     if unserved_queues(broker, {name}):
         log.warning(
-            "calls wait in the queue %r, and cannot be forwarded now. If that lasts, restore queue_per_task and the "
-            "task's options until they have run",
+            "calls wait in the queue %r, which their task no longer uses, and cannot be forwarded now to its new "
+            "queue. If that lasts, restore queue_per_task and the task's options until they have run",
             name,
         )

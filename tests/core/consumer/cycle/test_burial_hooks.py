@@ -150,7 +150,7 @@ def test_a_burial_that_cannot_be_recorded_is_postponed(
     simulated.until(lambda: -1 in simulated.ns("mail"))
     time.sleep(100)
     assert (simulated.dead(queue), simulated.ns()) == ([], [])
-    assert "is not buried yet, because its flow or its result cannot be updated" in simulated.log(consumer)
+    assert "is not a dead letter yet, because its flow or its result cannot be updated" in simulated.log(consumer)
     assert simulated.stop(consumer) == 0
     (simulated.folder / trouble).unlink()
     simulated.consumer(*queues, *flags, app=STEPS)

@@ -160,7 +160,10 @@ def test_old_payloads_are_upgraded_and_newer_ones_wait(simulated: SimulatedStage
     assert (waiting.id, h.ATTEMPTS in waiting.headers) == (newer, False)
     unknown = "its payload has version 3, and this worker knows version 2"
     assert h.text(waiting.headers, h.LAST_ERROR) == f"waits for newer code: {unknown}"
-    assert f"guests {newer} waits for newer code, next try in " in simulated.log()
+    assert (
+        f"guests {newer} waits for newer code, which is normal during a deploy. The next try is in "
+        in simulated.log()
+    )
     assert broken in simulated.reasons("guests")
     assert any(
         "upgrade() from version 1 raised KeyError" in reason for reason in simulated.reasons("guests").values()

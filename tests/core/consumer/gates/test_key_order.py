@@ -227,4 +227,4 @@ def test_a_retry_in_place_waits_as_long_as_it_says(simulated: SimulatedStage) ->
     publish(simulated, "ordered", "a", {"do": "snooze for long", "seconds": 900})
     simulated.consumer("--queue", "ordered", app=APP)
     simulated.until(lambda: "runs again in" in simulated.log())
-    assert "runs again in 900 s" in simulated.log()
+    assert "runs again in 15 minutes" in simulated.log()

@@ -56,7 +56,7 @@ def test_a_handler_that_cannot_start_stops_only_its_queue(simulated: SimulatedSt
     simulated.until(lambda: count_starts(simulated, "mail") >= 2)
     assert (
         simulated.log().count("cannot start")
-        == simulated.log().count("mail cannot start; Postroom keeps trying")
+        == simulated.log().count("mail cannot start, so its jobs wait. Fix the error below. Postroom keeps trying")
         == 1
     )
     assert "ConnectionError: no answer from its server" in simulated.log()
@@ -205,7 +205,7 @@ def test_a_failed_start_resets_the_attempts_of_an_ordered_event_on_rabbitmq(rabb
     stage.broker.declare("letters", keys=True)
     stage.publish("letters", {"n": 1, "do": "fail for long"}, {"n": 2}, headers={h.KEY: "k"})
     stage.consumer("--queue", "letters", app=APP)
-    stage.until(lambda: "runs again in 300 s" in stage.log())
+    stage.until(lambda: "runs again in 5 minutes" in stage.log())
     (stage.folder / "fatal-letters").touch()
     kill(stage.effects("begin")[0]["pid"])
     stage.until(lambda: "letters cannot start" in stage.log())
@@ -238,7 +238,8 @@ def test_a_constructor_that_kills_its_process_stops_only_its_queue(stage: Stage,
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")])
 def test_a_slow_constructor_is_logged_and_awaited(simulated: SimulatedStage, flags: tuple[str, ...]) -> None:
     start_with(simulated, "slow-mail", *flags)
-    simulated.until(lambda: "the handler of mail is still starting after 10 s, and holds up" in simulated.log())
+    warning = "of mail is still running after 10 s, so the queue's jobs cannot start yet. It also holds up"
+    simulated.until(lambda: warning in simulated.log())
     (simulated.folder / "slow-mail").unlink()
     simulated.until(lambda: len(simulated.ns()) == 4)
     assert len({effect["pid"] for effect in simulated.effects("end")}) == 1
@@ -249,7 +250,7 @@ def test_a_reload_waits_for_a_slow_constructor(simulated: SimulatedStage) -> Non
     simulated.until(lambda: len(simulated.ns()) == 4)
     (simulated.folder / "slow-mail").touch()
     consumer.send_signal(signal.SIGHUP)
-    simulated.until(lambda: "the handler of mail is still starting" in simulated.log())
+    simulated.until(lambda: "the startup code of mail is still running" in simulated.log())
     (simulated.folder / "slow-mail").unlink()
     simulated.until(lambda: "loaded the new code" in simulated.log())
     for queue in QUEUES:

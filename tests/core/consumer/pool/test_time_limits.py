@@ -76,7 +76,7 @@ def test_an_executor_that_answers_gets_no_signal_for_its_stacks(simulated: Simul
     consumer = simulated.consumer("--queue", "unhurried", "--grace", "10")
     simulated.until(lambda: "long" in simulated.ns("begin" if is_stopping else "end"))
     assert simulated.stop(consumer) == 0
-    assert "has run for 2.0 s of its 4 s" in simulated.log(consumer)
+    assert "has run for 2 s of its 4 s" in simulated.log(consumer)
     assert "the stacks of all threads" not in simulated.log(consumer)
 
 
@@ -214,7 +214,7 @@ def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
     simulated.until(lambda: simulated.ns() == ["neighbour"])
     assert simulated.reasons("first").keys() == {late}
     assert "killed at its hard time limit" in simulated.reasons("first")[late]
-    assert f"is killed because of first {late}; interrupted with it" in simulated.log()
+    assert f"is killed because of first {late}, which did not stop" in simulated.log()
     assert {effect["attempt"] for effect in simulated.effects("begin")} == {1}
 
 
@@ -283,7 +283,7 @@ def test_a_kill_waits_for_a_thread_beside_a_blocked_loop_and_for_a_loop_that_run
     simulated.consumer("first", "tasks", "--processes", "1", "--threads", "2", "--kill-after", "1")
     simulated.until(lambda: simulated.ns("begin"))
     simulated.publish(overdue, {"do": "swallow"}, headers={h.TIMEOUT: 0.5})
-    simulated.until(lambda: "is not killed before these have ended" in simulated.log())
+    simulated.until(lambda: "once these other jobs in it have ended" in simulated.log())
     time.sleep(5)
     simulated.open_gate()
     simulated.until(lambda: not simulated.alive(simulated.effects("begin")[0]["pid"]))

@@ -19,8 +19,8 @@ from tests.core.consumer.reporting.health_client import status
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
-ANEW = "none has come here for a minute: subscribing again"
-ENDS = "this worker ends with status 1"
+ANEW = "delivered none to this worker for a minute. The worker is subscribing again"
+ENDS = "This worker ends with status 1"
 LOOK = 0.1  # instead of 10 s: so a minute takes 0.6 s
 
 

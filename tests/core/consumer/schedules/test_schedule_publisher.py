@@ -37,7 +37,7 @@ class FaultyBroker(MemoryBroker):
 @pytest.mark.slow
 def test_a_schedule_starts_over_after_an_unexpected_exception(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_until_it_has_published())
-    assert "report: its schedule has failed, and begins again" in caplog.text
+    assert "report: its schedule has failed with the error below. Postroom restarts" in caplog.text
 
 
 async def _until_it_has_published() -> None:

@@ -65,15 +65,20 @@ def bottleneck(stage, queue):
 @pytest.mark.parametrize(
     ("queue", "most", "executors", "reason"),
     [
-        ("waits", 64, 1, "it has 64 slots, which is its ceiling: set max_concurrency= on the job, or raise --max-"),
-        ("awaits", 64, 1, "it has 64 slots, which is its ceiling"),
-        ("wide", 100, 1, "it has 100 slots, which is its ceiling"),
-        ("narrow", 3, 1, "it has 3 slots, which is its ceiling"),
-        ("computes", 2, 2, "it has 2 slots, which keeps all cores busy"),
-        ("unsafe", 8, 8, "it has 8 slots, "),
-        ("declared", 3, 1, "it has 3 slots, as declared: raise concurrency= or processes= on the job"),
-        ("pooled", 20, 1, "it has 20 slots, which is its ceiling: raise max_concurrency= in assign_queue"),
-        ("assigned", 1, 1, "it has 1 slot, as declared: raise concurrency= or processes= in assign_queue"),
+        (
+            "waits",
+            64,
+            1,
+            "it runs 64 jobs at a time, which is its maximum: set max_concurrency= on the job, or raise --max-",
+        ),
+        ("awaits", 64, 1, "it runs 64 jobs at a time, which is its maximum"),
+        ("wide", 100, 1, "it runs 100 jobs at a time, which is its maximum"),
+        ("narrow", 3, 1, "it runs 3 jobs at a time, which is its maximum"),
+        ("computes", 2, 2, "it runs 2 jobs at a time, which keeps all cores busy"),
+        ("unsafe", 8, 8, "it runs 8 jobs at a time, "),
+        ("declared", 3, 1, "it runs 3 jobs at a time, as declared: raise concurrency= or processes= on the job"),
+        ("pooled", 20, 1, "it runs 20 jobs at a time, which is its maximum: raise max_concurrency= in assign_queue"),
+        ("assigned", 1, 1, "it runs 1 job at a time, as declared: raise concurrency= or processes= in assign_queue"),
     ],
 )
 def test_a_backlog_gets_the_concurrency_that_helps_it(simulated, queue, most, executors, reason):
@@ -152,7 +157,10 @@ def test_a_queue_stays_below_the_size_at_which_a_partner_refuses_it(simulated):
     settled = time.monotonic()
     time.sleep(10)
     assert {effect["error"] for effect in simulated.effects("end") if effect["at"] > settled} == {""}
-    assert "throttled is held back: it has 8 slots, because higher concurrency caused failures" in simulated.log()
+    assert (
+        "throttled is held back: it runs 8 jobs at a time, because higher concurrency caused failures"
+        in simulated.log()
+    )
 
 
 @pytest.mark.medium
@@ -161,7 +169,9 @@ def test_a_queue_does_not_grow_against_a_partner_that_refuses_even_its_first_siz
     start(simulated)
     # Refusals are usual from the start, so the worker needs up to 20 s to blame its first step for further ones.
     time.sleep(28)
-    assert bottleneck(simulated, "throttled").startswith("it has 8 slots, because higher concurrency caused failures")
+    assert bottleneck(simulated, "throttled").startswith(
+        "it runs 8 jobs at a time, because higher concurrency caused failures"
+    )
     assert most_at_once(simulated) <= 16
 
 
@@ -182,7 +192,7 @@ def test_short_jobs_are_not_charged_for_the_model_of_a_neighbour(simulated):
     time.sleep(5)
     simulated.publish(KINDS[0], {"waits": 1, "model": 400_000_000})
     time.sleep(2)
-    assert bottleneck(simulated, KINDS[1]).startswith("it has 8 slots, which is its ceiling")
+    assert bottleneck(simulated, KINDS[1]).startswith("it runs 8 jobs at a time, which is its maximum")
 
 
 def test_the_log_names_what_holds_a_backlog_back_once_a_minute(simulated):
@@ -190,7 +200,7 @@ def test_the_log_names_what_holds_a_backlog_back_once_a_minute(simulated):
     simulated.publish("waits", {"seconds": 100})  # It uses its only slot, but no job waits.
     start(simulated, "--max-concurrency", "1")
     time.sleep(80)
-    line = "narrow is held back: it has 3 slots, which is its ceiling: raise max_concurrency= on the job"
+    line = "narrow is held back: it runs 3 jobs at a time, which is its maximum: raise max_concurrency= on the job"
     assert simulated.log().count(line) == simulated.log().count("held back") == 2
 
 
@@ -545,7 +555,7 @@ def test_a_shutdown_names_a_job_that_could_not_clean_up(simulated):
     (event,) = simulated.publish("blocked", {})
     simulated.until(lambda: "blocked" in simulated.ns("begin"))
     assert simulated.stop(worker) == 0
-    assert f"blocked in a call: blocked {event}" in simulated.log()
+    assert f"did not stop for the shutdown: blocked {event}" in simulated.log()
     assert simulated.broker.figures("blocked").ready == 1
 
 

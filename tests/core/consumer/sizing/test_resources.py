@@ -6,7 +6,7 @@ import time
 import pytest
 
 MEMORY = 1_000_000_000
-WARNING = "jobs exceed the memory budget"
+WARNING = "this worker is short of memory"
 
 
 def start(stage, *queues):
@@ -88,7 +88,7 @@ def test_the_log_names_the_option_that_lifts_the_caution(simulated):
     simulated.publish("convert", *[{"download": 100}] * 8)
     start(simulated)
     time.sleep(25)
-    assert "until enough jobs have ended to know their memory: to skip that, set concurrency=" in simulated.log()
+    assert "have ended to show how much memory they need: to skip that, set concurrency=" in simulated.log()
     simulated.publish("convert_fixed", *[{"download": 100}] * 8)
     time.sleep(2)
     assert simulated.ns("begin").count("convert_fixed") == 8

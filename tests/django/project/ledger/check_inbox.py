@@ -326,7 +326,7 @@ def test_a_store_that_cannot_be_cleaned_is_logged_and_the_next_one_is_cleaned(
     with monkeypatch.context() as patch:
         patch.setitem(NOW, connection.vendor, "no_such_function()")
         clean_up()
-    assert "housekeeping (deleting old ids in database 'default') has failed" in caplog.text
+    assert "background maintenance (deleting old ids in database 'default') has failed" in caplog.text
     assert results.one("expired") is None
     clean_up()
     assert recorded() == []

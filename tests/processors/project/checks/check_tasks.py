@@ -329,7 +329,8 @@ def test_a_task_that_this_code_does_not_have_waits_for_newer_code(postroom: Any,
 def test_a_task_with_unknown_arguments_waits_for_newer_code(postroom: Any, caplog: Any) -> None:
     result = tasks.add.enqueue(1, c=2)
     assert caplog.messages == [
-        "no worker with this code will run site_.tasks.add: got an unexpected keyword argument 'c'"
+        "the task site_.tasks.add is enqueued, but will fail unless the workers have newer code, because its "
+        "arguments do not fit: got an unexpected keyword argument 'c'"
     ]
     with pytest.raises(NeedsNewerCode, match="got an unexpected keyword argument 'c'"):
         postroom.drain()

@@ -82,7 +82,10 @@ class BurialHooks:
             return
         if self._waiting_count >= MAX_WAITING:
             log.error(
-                "%s: on_buried is not called, because %d jobs wait for it", describe_event(event), self._waiting_count
+                "%s is a dead letter, but on_buried is not called for it, because %d other jobs are already waiting "
+                "for that function. Check why it is slow",
+                describe_event(event),
+                self._waiting_count,
             )
             return
         self._waiting_count += 1
@@ -100,14 +103,27 @@ class BurialHooks:
             try:
                 answer = await self._notifier.call(message)
             except TimeoutError:
-                log.error("%s: on_buried has run for %g s, so it is killed", describe_event(event), HOOK_TIMEOUT)
+                log.error(
+                    "%s: on_buried has run for %g s, so it is killed and not called again for this job. Move slow "
+                    "work from that function into a job",
+                    describe_event(event),
+                    HOOK_TIMEOUT,
+                )
                 return
             if answer is not None:
                 for error in answer.errors:
-                    log.error("%s: an on_buried function raised an error:\n%s", describe_event(event), error)
+                    log.error(
+                        "%s: an on_buried function raised an error, and is not called again for this dead "
+                        "letter:\n%s",
+                        describe_event(event),
+                        error,
+                    )
                 return
         log.error(
-            "%s: on_buried has not finished, because its process ended %d times", describe_event(event), MAX_TRIES
+            "%s: on_buried has not finished, because its process ended %d times. It is not called again for this "
+            "job. Check whether it crashes or runs out of memory",
+            describe_event(event),
+            MAX_TRIES,
         )
 
     async def _start_notifier(self) -> None:
@@ -117,7 +133,11 @@ class BurialHooks:
                 return await self._notifier.start()
             except (DeclarationError, ChildProcessError) as error:
                 if failure_count == 0:
-                    log.error("on_buried cannot be called yet; Postroom keeps trying. The reason:\n%s", error)
+                    log.error(
+                        "on_buried cannot be called yet, because its process does not start. Postroom keeps trying. "
+                        "The reason:\n%s",
+                        error,
+                    )
             await asyncio.sleep(restart_delay(failure_count, random.random()))
             failure_count += 1
 

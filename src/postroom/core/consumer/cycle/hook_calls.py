@@ -66,7 +66,12 @@ class HookCalls:
             self.blocked_tasks.discard(burial_task)
         if not notify_task.done():
             reason = ABOUT_TO_EXIT if self._exit_notice.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
-            log.warning("%s is buried before on_buried is done, because %s", describe_event(delivery), reason)
+            log.warning(
+                "%s becomes a dead letter before on_buried is done, because %s. If the worker exits first, that "
+                "function does not finish",
+                describe_event(delivery),
+                reason,
+            )
         return ""
 
     def stop_waiting(self) -> None:

@@ -269,7 +269,7 @@ class Settlement:
         error = cause.describe()
         reason = CUT_OFF if is_cut_off else error
         self.record_interruption([event], reason, seconds)
-        log.warning("%s was interrupted: %s", describe_event(event.delivery), error)
+        log.warning("%s was interrupted: %s. The job will run again", describe_event(event.delivery), error)
         self._outcomes.count_failure(event.delivery, f"a crash: {error}")
         message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: error}
 
@@ -392,7 +392,9 @@ class Settlement:
         try:
             await self._session.reply(event.delivery, reply)
         except Exception:
-            log.exception("the reply to %s cannot be sent", describe_event(event.delivery))
+            log.exception(
+                "the reply to %s cannot be sent, so its caller will time out", describe_event(event.delivery)
+            )
         self.resume(event)
 
     def resume(self, event: InFlightEvent) -> None:
@@ -437,7 +439,11 @@ class Settlement:
         try:
             is_stored = await self._store(delivery, self._with_due_time(event, verdict))
         except Exception as error:
-            log.exception("%s cannot be put back, so it is buried without its headers", describe_event(delivery))
+            log.exception(
+                "%s cannot be put back in the broker, so it becomes a dead letter without its headers. Fix the "
+                "error below, then requeue the job",
+                describe_event(delivery),
+            )
             reason = f"it could not be put back: {type(error).__name__}: {error}"
             hooks_have_run = isinstance(verdict, BuryVerdict)
             verdict = policy.make_burial({}, reason, "", self.moment())
@@ -450,7 +456,8 @@ class Settlement:
                 is_stored = await self._store(delivery, verdict)
             except Exception:
                 log.exception(
-                    "%s cannot be buried either: it returns to its queue in %g s",
+                    "%s cannot be stored as a dead letter either, so it returns to its queue in %g s and will run "
+                    "again",
                     describe_event(delivery),
                     GIVE_BACK_DELAY,
                 )
@@ -496,7 +503,10 @@ class Settlement:
         """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
         retry, and so occupies no part of its queue's prefetch."""
         postponement = policy.postpone_burial(verdict, self.moment().now)
-        text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
+        text = (
+            "%s has failed permanently, but is not a dead letter yet, because its flow or its result cannot be "
+            "updated. The next try is in %s. Reason: %s"
+        )
         log.error(text, describe_event(event.delivery), format_run_time(postponement.delay), problem)
         self._outcomes.count_failure(event.delivery, "a burial that cannot be recorded")
         self._carry_out(event, postponement)

@@ -197,7 +197,7 @@ class ExecutorPool:
     def _subscribe(self) -> None:
         recovered_names = [queue.name for queue in self.served if queue.cannot_start]
         if recovered_names:
-            log.warning("%s can start again", ", ".join(recovered_names))
+            log.warning("%s can start again, because the earlier error is gone", ", ".join(recovered_names))
         for queue in self.served:
             queue.cannot_start = ""
             self._subscriptions.subscribe(queue, self._size.ceiling(queue.declaration).executors)
@@ -246,7 +246,7 @@ class ExecutorPool:
             case NeedsReplacement() if executor.is_quarantine:
                 executor.end()
             case NeedsReplacement():
-                log.info("executor %d is replaced, because a job was interrupted in it", executor.pid)
+                log.info("the worker's process %d is replaced, because a job was interrupted in it", executor.pid)
                 self._members.replace_now(executor)
             case DebuggerStarted():
                 executor.workload.is_debugged = True

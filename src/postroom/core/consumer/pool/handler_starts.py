@@ -57,13 +57,16 @@ class HandlerStarts:
         that have started may hold a port or a lock."""
         if self._pool.stopping or executor.stopping or executor.status is not None:
             return
-        text = f"the handler of {executor.starting_queue} is still starting after {SLOW_START:g} s"
+        text = (
+            f"the startup code of {executor.starting_queue} is still running after {SLOW_START:g} s, so the queue's "
+            "jobs cannot start yet"
+        )
         other_names = [name for name in self._pool.names if name != executor.starting_queue]
         if not other_names or executor.is_quarantine or executor.starting_queue not in self._pool.names:
             log.warning("%s", text)
         else:
             traits = [queue.traits for queue in self._pool.declarations if queue.name == executor.starting_queue]
-            log.warning("%s, and holds up %s%s", text, abbreviate_names(other_names), own_executor(traits))
+            log.warning("%s. It also holds up %s%s", text, abbreviate_names(other_names), own_executor(traits))
 
     def handle_exit(self, executor: ExecutorProcess, reason: str) -> None:
         """Handles an executor that has died while it started. That counts as an error of the handler that was
@@ -115,4 +118,8 @@ class HandlerStarts:
                 queue.cannot_start = reason
                 names_by_new_reason.setdefault(reason, []).append(name)
         for reason, names in names_by_new_reason.items():
-            log.error("%s cannot start; Postroom keeps trying. The reason:\n%s", ", ".join(names), reason.strip())
+            log.error(
+                "%s cannot start, so its jobs wait. Fix the error below. Postroom keeps trying. The reason:\n%s",
+                ", ".join(names),
+                reason.strip(),
+            )

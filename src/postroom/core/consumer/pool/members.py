@@ -127,11 +127,17 @@ class PoolMembers:
     def put_to_work(self, executor: ExecutorProcess, declared: Declared) -> None:
         """Has a new executor serve, unless it must replace the main process or wait for its predecessor."""
         if self._all_executors.has_other_broker(declared):
-            log.warning("a new executor has other broker settings than this worker: restart the worker")
+            log.warning(
+                "the application's broker settings have changed since this worker started. To apply them, restart "
+                "the worker"
+            )
             executor.workload.has_same_broker = False
         if executor.process is not None and not self._pool.stopping:
             if not executor.is_quarantine and self._all_executors.make_main(executor, declared, self._template):
-                log.warning("the main process had ended, so the application was imported and started again")
+                log.warning(
+                    "the process that imported the application had ended, so the application was imported and "
+                    "started again. If this repeats, check for a lack of memory"
+                )
                 self._members.remove(executor)
                 self.start()
                 return

@@ -129,7 +129,7 @@ class Quarantine:
             culprit = running_batches[0][0]
             repeated_crash = culprit.crash
             queues_to_feed += self._release_bystanders(culprit)
-        crash = repeated_crash or Crash(suspects=len(groups))
+        crash = repeated_crash or Crash(cause, suspects=len(groups))
         queues_to_feed += self._enqueue_suspects(groups, crash)
         handled_events = {*culprits, *chain.from_iterable(groups)}
         return queues_to_feed + self._requeue_others(executor, handled_events)
@@ -281,7 +281,7 @@ class Quarantine:
         events = queue.suspects.groups.popleft()
         queue.suspects.forget(suspect)
         queue.gate.started_alone(suspect)
-        self._log.runs_alone([event.delivery for event in events])
+        self._log.runs_alone([event.delivery for event in events], suspect.crash)
         self._pool.run(executor, queue, events)
 
     def _find_queues_with_suspects(self) -> list[QueueState]:

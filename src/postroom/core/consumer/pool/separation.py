@@ -91,8 +91,8 @@ class QueueSeparator:
         if len(async_queues) <= 1:
             return
         log.warning(
-            "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
-            " its own. Move blocking calls into asyncio.to_thread%s",
+            "the event loop that async queues share was blocked while %s ran, so each queue named here gets a "
+            "process of its own. Move blocking calls into asyncio.to_thread%s",
             ", ".join(names),
             own_executor(queue.traits for queue in async_queues if queue.name in names),
         )

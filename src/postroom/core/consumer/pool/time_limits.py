@@ -80,7 +80,11 @@ class TimeLimits:
         are_threads_stalled = self._check_for_stall(executor, busy_slots, is_async=False)
         is_loop_stalled = self._check_for_stall(executor, busy_slots, is_async=True)
         if are_threads_stalled or is_loop_stalled:
-            _log.warning("executor %d has jobs and has started none for 10 s: it is replaced", executor.pid)
+            _log.warning(
+                "the worker's process %d has jobs waiting, but has started none for 10 s, so it is replaced. The "
+                "waiting jobs run in the new process. If this repeats, look for a job that blocks the whole process",
+                executor.pid,
+            )
             if busy_slots:
                 executor.end()
             else:
@@ -124,8 +128,8 @@ class TimeLimits:
         if event is None:
             return False
         _log.warning(
-            "executor %d is killed: the broker is gone, and another worker may soon start %s or the next job"
-            " of its key; all jobs that ran there run again, except tasks without acks_late",
+            "the worker's process %d is killed, because the broker is unreachable and another worker may soon start "
+            "%s or the next job with its key. The interrupted jobs run again, except Celery tasks without acks_late",
             executor.pid,
             describe_event(event.delivery),
         )
@@ -182,13 +186,19 @@ class TimeLimits:
             spared_events = [event for event in spared_events if not workload.is_async(event)]
         if spared_events and executor.stacks.probe() < MAX_SILENT_CHECKS:
             for slot in new_slots:
-                text = "%s is over its hard limit, but executor %d is not killed before these have ended: %s"
+                text = (
+                    "%s is over its hard limit, and has not stopped. Postroom will kill its process %d once these "
+                    "other jobs in it have ended: %s"
+                )
                 _log.warning(
                     text, describe_event(slot.event.delivery), executor.pid, _format_event_names(spared_events)
                 )
             return
         if neighbours and not executor.killed:
-            text = "executor %d is killed because of %s; interrupted with it: %s"
+            text = (
+                "the worker's process %d is killed because of %s, which did not stop when it was interrupted. These "
+                "other jobs are interrupted with it: %s"
+            )
             _log.warning(
                 text, executor.pid, describe_event(overdue_slots[0].event.delivery), _format_event_names(neighbours)
             )

@@ -40,7 +40,11 @@ class Announcer:
         if self._latest_call is not None:
             finished_calls, _ = await asyncio.wait([self._latest_call], timeout=HOOKS_TIMEOUT)
             if not finished_calls:
-                log.error("the application's shutdown hooks have run for %g s, so they are killed", HOOKS_TIMEOUT)
+                log.error(
+                    "the application's shutdown hooks have run for %g s, so they are killed. Their cleanup may be "
+                    "incomplete. Check what they wait for",
+                    HOOKS_TIMEOUT,
+                )
                 return
         main_process = self._executors.main
         if main_process is not None:
@@ -56,7 +60,12 @@ class Announcer:
             if self._executor is None:
                 self._executor, _ = await self._executors.import_application(self._executors.template, serves=False)
         except (DeclarationError, ChildProcessError) as error:
-            log.error("the application cannot be told that its worker is %s:\n%s", moment, error)
+            log.error(
+                'the application\'s hooks for "worker is %s" were not called, because the application cannot be '
+                "imported:\n%s",
+                moment,
+                error,
+            )
             return
         self._executor.send(Announce(moment))
         self._executor.is_announcing = True
@@ -64,4 +73,4 @@ class Announcer:
         self._executor.is_announcing = False
         problems = answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]
         for problem in problems:
-            log.error("the application failed when it was told that its worker is %s:\n%s", moment, problem)
+            log.error('one of the application\'s hooks for "worker is %s" failed:\n%s', moment, problem)

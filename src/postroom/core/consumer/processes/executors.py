@@ -196,7 +196,10 @@ class Executors:
             if executor.status is not None or executor.pid:
                 return
             if parent.is_announcing:
-                log.warning("no executor can start until the application's hooks in the main process have returned")
+                log.warning(
+                    "the worker cannot start a process for jobs until the application's startup or shutdown hooks "
+                    "have returned. Check what these hooks, such as receivers of worker_ready, wait for"
+                )
                 self._loop.call_later(FORK_TIMEOUT, kill_parent_if_stuck)
             else:
                 parent.kill()

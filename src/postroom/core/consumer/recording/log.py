@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.formatting import format_names
-from postroom.base.policy.blame import ExitCause
+from postroom.base.formatting import describe_duration, format_names
+from postroom.base.policy.blame import Crash, ExitCause
 from postroom.base.policy.failures import traceback_locations
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.policy.verdict import AckVerdict, BuryVerdict, Verdict
@@ -145,7 +145,7 @@ class ConsumerLog:
             self._annotate(delivery, structs.replace(step_report, step=failure.step))
             error = str(failure.error)
             self._record_unsuccessful(delivery, run_time, "failed", error, failure.traceback, final_outcome)
-            text = "step %s was given up: %s"
+            text = "step %s has failed permanently, and the flow has caught the error: %s"
             self._write_failure(
                 logging.WARNING, delivery, text, (failure.step, error), failure.traceback, step=failure.step
             )
@@ -172,7 +172,10 @@ class ConsumerLog:
         if isinstance(verdict, BuryVerdict):
             reason = h.text(headers, h.REASON).rstrip(".")
             self._record_unsuccessful(delivery, seconds, "buried", error or reason, traceback)
-            text = "is a dead letter: %s; see: postroom dead show %s"
+            text = (
+                "is a dead letter: %s. It is not retried unless you requeue it. For details, run: postroom dead "
+                "show %s"
+            )
             self._write_failure(
                 logging.ERROR, delivery, text, (reason, f"{delivery.queue} {delivery.message.id}"), traceback
             )
@@ -181,8 +184,8 @@ class ConsumerLog:
         delay = verdict.delay
         error = h.text(headers, h.LAST_ERROR)
         self._record_unsuccessful(delivery, seconds, "failed", error, traceback)
-        text = "attempt %d failed, next in %.1f s: %s"
-        values = attempt, delay, error
+        text = "attempt %d failed, next in %s: %s"
+        values = attempt, _describe_delay(delay), error
         self._write_failure(logging.WARNING, delivery, text, values, traceback, attempt=attempt, next_try=delay)
 
     def request_failed(self, delivery: Delivery, error: str, traceback: str, seconds: float) -> None:
@@ -191,19 +194,26 @@ class ConsumerLog:
         self._record_unsuccessful(delivery, seconds, "dropped", error, traceback, Outcome.FAILED)
         new_traceback = self._traceback_if_new(delivery, traceback)
         if new_traceback:
-            text = "failed, which is the answer to its request: %s"
+            text = "failed and is not retried, because it is a request and its caller gets the error: %s"
             self._write(logging.WARNING, delivery, text, error, traceback=new_traceback)
 
     def needs_newer_code(self, delivery: Delivery, reason: str, delay: float) -> None:
         """Records that the event waits for newer code. Only its first try is a warning."""
         self._record_unsuccessful(delivery, 0.0, "retried", f"it waits for newer code: {reason}")
         level = logging.DEBUG if h.NEWER_SINCE in delivery.message.headers else logging.WARNING
-        self._write(level, delivery, "waits for newer code, next try in %.1f s: %s", delay, reason, next_try=delay)
+        self._write(
+            level,
+            delivery,
+            "waits for newer code, which is normal during a deploy. The next try is in %s. Reason: %s",
+            _describe_delay(delay),
+            reason,
+            next_try=delay,
+        )
 
     def retry_requested(self, delivery: Delivery, delay: float, reason: str, seconds: float | None) -> None:
         """Records that the handler raised ``Retry``."""
         self._record_unsuccessful(delivery, seconds, "retried", reason)
-        self._write(logging.INFO, delivery, "runs again in %g s: %s", delay, reason)
+        self._write(logging.INFO, delivery, "runs again in %s: %s", _describe_delay(delay), reason)
 
     def republished(self, delivery: Delivery, reason: str, traceback: str, seconds: float) -> None:
         """Records an attempt whose handler has published and logged its retry. Only a failure has a ``traceback``."""
@@ -256,18 +266,34 @@ class ConsumerLog:
         """Logs that a request was answered with an error. ``error`` is the name of the exception."""
         self._write(logging.INFO, delivery, "is answered with %s", error)
 
-    def runs_alone(self, deliveries: Sequence[Delivery]) -> None:
+    def runs_alone(self, deliveries: Sequence[Delivery], crash: Crash | None) -> None:
         """Names suspects before they start. If they take the consumer down with them, as running out of memory does
-        on Kubernetes, nothing else in the log says which events were running."""
-        text = "is suspected of causing a crash, and now runs alone"
+        on Kubernetes, nothing else in the log says which events were running. ``crash`` is None if the
+        suspects come from the broker."""
+        if crash is not None:
+            reason = f"it was running when {crash.cause.describe('its process')}"
+        elif h.number(deliveries[0].message.headers, h.CRASHES):
+            reason = "its process crashed in an earlier attempt"
+        else:
+            reason = "the workers that had it before died or lost their connection"
+        company = "alone"
         if len(deliveries) > 1:
-            text = f"is suspected of causing a crash, and now runs apart in a batch of {len(deliveries)}"
-        self._write(logging.WARNING, deliveries[0], text)
+            company = f"apart in a batch of {len(deliveries)}"
+        text = (
+            "is suspected of causing a crash, because %s. It now runs %s, to show whether it is at fault. No action "
+            "is needed unless it becomes a dead letter"
+        )
+        self._write(logging.WARNING, deliveries[0], text, reason, company)
 
     def runs_long(self, delivery: Delivery, seconds: float, limit: float, stack: str) -> None:
         """Warns that the event has used half of its time limit, and shows where its handler is."""
         self._write(
-            logging.WARNING, delivery, "has run for %.1f s of its %g s", seconds, limit, traceback=stack.rstrip()
+            logging.WARNING,
+            delivery,
+            "has run for %s of its %s timeout, and will be interrupted if it reaches that",
+            _describe_delay(seconds),
+            _describe_delay(limit),
+            traceback=stack.rstrip(),
         )
 
     def _record_unsuccessful(
@@ -335,9 +361,15 @@ class ConsumerLog:
         """Records that an executor exited unexpectedly."""
         self.metrics.died[tuple(queues)] += 1
         if is_quarantine:
-            _log.warning("%s", cause.describe(f"the separate executor for suspect jobs of {format_names(queues)}"))
+            _log.warning(
+                "%s",
+                cause.describe(f"the process that ran a job of {format_names(queues)} alone after an earlier crash"),
+            )
         else:
-            _log.warning("%s; another is started", cause.describe(f"an executor of {format_names(queues)}"))
+            _log.warning(
+                "%s, so another is started automatically",
+                cause.describe(f"a process that runs jobs of {format_names(queues)}"),
+            )
 
 
 def format_run_time(seconds: float) -> str:
@@ -345,6 +377,13 @@ def format_run_time(seconds: float) -> str:
     if seconds < ROUNDS_TO_A_SECOND:
         return f"{1000 * seconds:.3g} ms"
     return f"{seconds:,.1f} s"
+
+
+def _describe_delay(seconds: float) -> str:
+    """Formats a duration: ``2.5 s`` below a minute, and otherwise ``14 minutes``."""
+    if seconds < 60:
+        return f"{round(seconds, 3):.2g} s"
+    return describe_duration(seconds)
 
 
 def describe_event(delivery: Delivery) -> str:

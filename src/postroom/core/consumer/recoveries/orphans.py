@@ -171,7 +171,10 @@ class OrphanReporter:
             await asyncio.to_thread(TypedStream(self._broker, STREAM, OrphanReport).append, report, PUBLISH_TIMEOUT)
         except PostroomError as error:
             if not self._is_failing:
-                text = "the stream %s cannot be written, so other workers may treat this one's tasks as lost: %s"
+                text = (
+                    "the stream %s cannot be written, so other workers may treat the tasks that run here as lost. "
+                    "Postroom keeps trying. Reason: %s"
+                )
                 log.warning(text, STREAM, error)
             self._is_failing = True
             return False
@@ -195,7 +198,8 @@ class Orphans:
 
     def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
         log.warning(
-            "%s may still run in a worker that has lost its connection; waiting up to %g s for its report",
+            "%s may still run in a worker that has lost its connection. To avoid a second run, this worker waits up "
+            "to %g s for a report from that one",
             abbreviate_names([describe_event(event.delivery) for event in events]),
             LOST_AFTER,
         )
@@ -242,7 +246,10 @@ class Orphans:
         elif now - queue.recovery.undecided[event] >= LOST_AFTER:
             del queue.recovery.undecided[event]
             log.warning(
-                "%s counts as lost: no worker has reported it for %g s", describe_event(event.delivery), LOST_AFTER
+                "%s counts as lost, because no worker has reported it for %g s. Its worker has probably died, so "
+                "Postroom treats this as a crash of the job",
+                describe_event(event.delivery),
+                LOST_AFTER,
             )
             self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
 
@@ -252,7 +259,10 @@ class Orphans:
                 await TypedStream(self._broker, STREAM, OrphanReport).follow(self._on_report, STREAM_RETENTION)
             except PostroomError as error:
                 log.warning(
-                    "the stream %s cannot be read, so running tasks may be treated as lost: %s", STREAM, error
+                    "the stream %s cannot be read, so tasks that still run in a disconnected worker may be treated "
+                    "as lost. Postroom keeps trying. Reason: %s",
+                    STREAM,
+                    error,
                 )
             await asyncio.sleep(HEARTBEAT_INTERVAL)
 

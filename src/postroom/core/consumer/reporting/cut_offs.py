@@ -58,4 +58,8 @@ async def record(broker: Broker, events: list[CutOff], release: str) -> None:
     try:
         await asyncio.to_thread(broker.publish, METRICS, [message], 0, PUBLISH_TIMEOUT)
     except (BrokerError, PublishError) as error:
-        log.warning("the jobs that this shutdown has cut off cannot be recorded: %s", error)
+        log.warning(
+            "this shutdown interrupted jobs, and that cannot be recorded for the health checks. The jobs themselves "
+            "are not affected. Reason: %s",
+            error,
+        )

@@ -28,7 +28,11 @@ async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served_na
             for name in sorted(unserved_names - reported_names):
                 prefix = next(prefix for prefix in prefixes if name.startswith(prefix))
                 short_name = name.removeprefix(prefix)
-                log.warning("tasks wait in %s, which has no worker: start postroom worker -Q %s", name, short_name)
+                log.warning(
+                    "tasks wait in %s, which has no worker. To run them, start postroom worker -Q %s",
+                    name,
+                    short_name,
+                )
             reported_names = unserved_names
         await asyncio.sleep(CHECK_INTERVAL)
 

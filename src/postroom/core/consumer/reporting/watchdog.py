@@ -114,13 +114,17 @@ class Watchdog:
         failed_checks += 1
         self._failed_checks[name] = failed_checks
         if failed_checks == MAX_CHECKS:
-            text = "%s holds %d jobs and none has come here for a minute: subscribing again"
+            text = (
+                "%s has %d jobs waiting, but the broker has delivered none to this worker for a minute. The worker "
+                "is subscribing again, and exits if that does not help"
+            )
             log.warning(text, name, undelivered_count)
             self._session.resubscribe(name)
         elif failed_checks == 2 * MAX_CHECKS:
             self._give_up(
-                f"{name} holds {undelivered_count} jobs and none has come here for two minutes, even after a new"
-                " subscription: this worker ends with status 1, for its supervisor to start another"
+                f"{name} has {undelivered_count} jobs waiting, but the broker has delivered none to this worker for "
+                "two minutes, even after a new subscription. This worker ends with status 1, so that its supervisor "
+                "starts another. If this repeats, check the broker"
             )
 
     async def _count_undelivered(self, queue: QueueState) -> int:

@@ -201,9 +201,17 @@ class ScheduledQueue:
             except (BrokerError, PublishError) as error:
                 if str(error) != self._last_error:
                     self._last_error = str(error)
-                    log.warning("%s: its schedule waits for the broker: %s", self._queue, error)
+                    log.warning(
+                        "%s: its schedule waits for the broker, so scheduled jobs are not enqueued for now. "
+                        "Postroom keeps trying. Reason: %s",
+                        self._queue,
+                        error,
+                    )
             except Exception:
-                log.exception("%s: its schedule has failed, and begins again", self._queue)
+                log.exception(
+                    "%s: its schedule has failed with the error below. Postroom restarts the schedule automatically",
+                    self._queue,
+                )
             await asyncio.sleep(random.uniform(MIN_RESTART_DELAY, MAX_RESTART_DELAY))
 
     @property
@@ -370,8 +378,8 @@ class ScheduledQueue:
             if record.schedule != self._schedule_text and record.schedule not in self._other_schedules:
                 self._other_schedules.add(record.schedule)
                 log.warning(
-                    "%s: another worker has the schedule %r, and this one %r, so both are run. Unless a deploy is"
-                    " under way, give all workers the same schedule: it must not be random",
+                    "%s: another worker has the schedule %r, and this one %r, so both are run. That is normal "
+                    "during a deploy. Otherwise give all workers the same schedule, without random values",
                     self._queue,
                     record.schedule,
                     self._schedule_text,

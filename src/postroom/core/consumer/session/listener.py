@@ -65,7 +65,7 @@ class SessionListener:
         self._cycle.receive(deliveries)
 
     def on_disconnect(self, why: str) -> None:
-        log.warning("the broker is gone (%s); reconnecting", why)
+        log.warning("the broker is gone (%s). The worker is reconnecting, and gets no new jobs until then", why)
         self.is_connected = False
         for queue in self._queues.values():
             self._clear(queue)
@@ -84,8 +84,9 @@ class SessionListener:
 
     def on_database_reset(self) -> None:
         log.warning(
-            "the database may have crashed, failed over or been restored, and lack the jobs' writes: each job"
-            " that it still has runs again, even if it has finished here"
+            "the database may have crashed, failed over or been restored, and lost its latest writes. Every job "
+            "that it still lists as unfinished runs again, even if it has finished here. Check jobs that must not "
+            "run twice"
         )
         self._in_flight.rewind()
 
@@ -107,7 +108,7 @@ class SessionListener:
         self._recoveries.report_lost_deliveries()
 
     def on_pause(self, queue: str) -> None:
-        log.warning("%s is paused; to resume: postroom resume %s", queue, queue)
+        log.warning("%s is paused, so none of its jobs start. To resume it, run: postroom resume %s", queue, queue)
         self._holds.forget(self._queues[queue])
         self._subscriptions.note_paused(self._queues[queue])
         self.on_recall(queue, lambda _: True)

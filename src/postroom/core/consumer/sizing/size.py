@@ -54,7 +54,7 @@ class PoolSize:
         for pool in pools:
             job_count = self.count_connection_users(queues, pool)
             if job_count > pool.enough_for:
-                text = "one executor runs up to %d jobs of %s at a time, but %s, or run fewer jobs in a process"
+                text = "one process runs up to %d jobs of %s at a time, but %s, or run fewer jobs in a process"
                 log.warning(text, job_count, abbreviate_names([queue.name for queue in queues]), pool.shortage)
 
     def count_connection_users(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
