@@ -1,4 +1,4 @@
-"""The exceptions that docs/concepts.md makes: which faults may explain what happened to an event.
+"""The exceptions that docs/reference/public-interface.md makes: which faults may explain what happened to an event.
 
 A fault explains something only if it hit a process that could have had this event at that time.
 """

@@ -134,7 +134,7 @@ class RabbitMQ(Site):
         self._proxy_url = self._proxy.through(self.url)
 
         def kill_server() -> None:
-            # It would lose its first stream if that is younger than a second: see docs/reference/brokers.md.
+            # It would lose its first stream if that is younger than a second.
             node.evaluate("ok = dets:sync(maps:get(directory_rev, maps:get(names, ra_system:fetch(coordination))))")
             node.kill()
             node.start()
