@@ -131,7 +131,7 @@ def start_handler(room: Room, base: type, attributes: dict[str, Any], **given: A
 )
 def test_a_hook_of_zulip_is_not_skipped_in_silence(base, hook, postroom, caplog) -> None:
     start_handler(postroom, base, {hook: lambda self: 1 / 0})
-    assert f"queue 'links': Postroom never calls Links.{hook}; " in caplog.text
+    assert f"queue 'links': Postroom never calls Links.{hook}. Instead, " in caplog.text
 
 
 @pytest.mark.parametrize("attribute", ["batch_size", "sleep_delay", "MAX_CONSUME_SECONDS", "PREFETCH"])

@@ -98,8 +98,8 @@ def test_the_log_names_the_option_that_lifts_the_caution(simulated):
 @pytest.mark.parametrize(
     ("queue", "jobs", "advice"),
     [
-        ("convert", 1, "1 job of convert: give the worker more memory"),
-        ("convert_fixed", 8, "8 jobs of convert_fixed: lower concurrency="),
+        ("convert", 1, "1 job of convert. To fix it, give the worker more memory"),
+        ("convert_fixed", 8, "8 jobs of convert_fixed. To fix it, lower concurrency="),
     ],
 )
 def test_the_log_says_once_a_minute_that_jobs_exceed_the_budget(simulated, queue, jobs, advice):
@@ -107,4 +107,4 @@ def test_the_log_says_once_a_minute_that_jobs_exceed_the_budget(simulated, queue
     start(simulated, queue)
     time.sleep(75)
     assert simulated.log().count(WARNING) == 2
-    assert f"they use 1200 MB and leave 0 MB free, probably due to {advice}" in simulated.log()
+    assert f"its jobs use 1200 MB and leave 0 MB free, probably due to {advice}" in simulated.log()
