@@ -23,12 +23,12 @@ def test_the_login_and_the_three_permissions_decide(site: Site) -> None:
         assert nobody.get("/queues/dead/").headers["Location"] == "/login"
         assert customer.get("/queues/").status_code == 403
     with site.client("staff") as staff, site.client("root") as root:
-        assert "You may not see their payloads" in staff.get("/queues/queue/plain/waiting/").text
+        assert "permission to see the payloads" in staff.get("/queues/queue/plain/waiting/").text
         site.stage.until(lambda: "confidential" in root.get("/queues/queue/plain/waiting/").text)
         assert "confidential" not in root.get("/queues/queue/email/waiting/").text
         form = form_of(root.get("/queues/queue/plain/"), purge="")
         root.cookies.set("who", "staff")
-        assert "may not change" in root.post("/queues/queue/plain/", data=form).text
+        assert "permission to change" in root.post("/queues/queue/plain/", data=form).text
         assert staff.get("/queues", follow_redirects=True).url.path == "/queues/"
         for missing in ("nothing", "queue/none/", "static/postroom/%2E%2E/%2E%2E/apps.py"):
             assert staff.get(f"/queues/{missing}").status_code == 404

@@ -40,5 +40,6 @@ def test_the_busiest_keys_are_listed_with_their_reason(stage):
 
         stage.until(lambda: [row[:3] for row in rows()] == [["&lt;acme&gt;", "29", "1"], ["glo\\x1bbex", "2", "1"]])
         assert (
-            "limit" in client.get("/queue/export/").text.partition("The next waits for")[2].partition("</table>")[0]
+            "limit"
+            in client.get("/queue/export/").text.partition("Next job is waiting for")[2].partition("</table>")[0]
         )

@@ -83,7 +83,7 @@ def test_a_stuck_job_is_watched_and_stopped(stage, dashboard, page):
 
 def test_a_page_that_is_opened_too_early_gets_its_call_and_its_output(stage, dashboard, page):
     page.goto(f"{dashboard.url}event/describe/?id=early")
-    page.get_by_text("Not known", exact=True).wait_for()
+    page.get_by_text("This job was not found", exact=True).wait_for()
     publish = ("publish", "--app", APP, "describe", f'{{"text": "{MARKUP}"}}', "--job-id", "early")
     assert stage.fork("-m", "postroom", *publish).wait(TIMEOUT) == 0, stage.log()
     stage.consumer(app=APP)
@@ -92,7 +92,7 @@ def test_a_page_that_is_opened_too_early_gets_its_call_and_its_output(stage, das
     assert output.inner_text() == MARKUP
     stage.open_gate("more")
     page.locator("#result").get_by_text("described").wait_for()
-    page.get_by_text("Only its end is shown.").wait_for()
+    page.get_by_text("Showing only the end, up to about 20,000 characters.").wait_for()
     assert output.text_content().endswith('xx{"pages":2}\n')
     assert len(output.text_content()) < 25_000
     assert page.inner_text("h1") == f'describe(text="{MARKUP}")'

@@ -39,4 +39,5 @@ def test_the_export_of_a_customer_is_found(dashboard, page):
     assert 'export(customer_id=13, note="<b>yearly</b>")' in page.locator(".results").text_content()
 
     assert not search("4712").count()
+    page.get_by_text("Missing a job?").press("Enter")
     page.get_by_text("the setting keep_details").wait_for()

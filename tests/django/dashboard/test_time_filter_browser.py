@@ -45,7 +45,9 @@ def ready_ids(stage):
 
 
 def stated_range(page):
-    return page.get_by_text("Only jobs since").inner_text().removeprefix("Only jobs ").removesuffix(".")
+    return (
+        page.get_by_text("Showing only jobs since").inner_text().removeprefix("Showing only jobs ").removesuffix(".")
+    )
 
 
 @pytest.mark.parametrize(

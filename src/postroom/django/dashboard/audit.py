@@ -5,6 +5,7 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 
+from postroom.base.formatting import describe_duration
 from postroom.operate.events.audit import audit_entries, audit_retention
 
 from .monitor import get_monitor
@@ -29,7 +30,7 @@ def audit_log(request: HttpRequest) -> HttpResponse:
         "entries": entries[:PAGE_SIZE],
         "readable_queues": {name for name in queues_with_keys if may_see_payloads(request.user, name)},
         "next_cursor": next_cursor,
-        "retention": audit_retention(broker),
+        "retention": describe_duration(audit_retention(broker)),
     }
     return render_page(request, "audit", "Audit log", context, queue)
 

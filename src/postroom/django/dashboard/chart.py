@@ -219,10 +219,9 @@ def _build_failure_chart(intervals: list[Interval]) -> MetricsChart:
     dead_counts = [interval.buried for interval in intervals]
     chart = _build_bar_chart("Failures", {"failed": failure_counts, "dead": dead_counts})
     chart.outcome = "failed"
-    chart.legend = {
-        "of-failed": f"{sum(failure_counts) + sum(dead_counts):,} failed",
-        "of-dead": f"{sum(dead_counts):,} of them dead",
-    }
+    chart.legend = {"of-failed": f"{sum(failure_counts) + sum(dead_counts):,} failed"}
+    if any(dead_counts):
+        chart.legend["of-dead"] = f"{sum(dead_counts):,} of them dead"
     chart.values = [
         f"{interval.failed_or_buried:,} failed, {interval.buried:,} of them dead" for interval in intervals
     ]
@@ -235,9 +234,9 @@ def _build_backlog_chart(backlog: Sequence[int | None]) -> MetricsChart:
     chart = _build_bar_chart("Backlog", {"ready": counts})
     chart.legend = {"of-ready": f"ready or prefetched: {format_count(backlog[-1])} now, peak {max(counts):,}"}
     if None in backlog:
-        chart.legend["gap"] = "not known"
+        chart.legend["gap"] = "unknown"
     chart.paths = {"gap": draw_gaps(backlog), **chart.paths}
-    chart.values = ["not known" if count is None else f"{count:,} ready or prefetched" for count in backlog]
+    chart.values = ["unknown" if count is None else f"{count:,} ready or prefetched" for count in backlog]
     chart.is_empty = False
     return chart
 

@@ -97,16 +97,17 @@ def build_consumers_context(
             counts = counts_by_process.get((row["host"], row["process"]), AttemptCounts())
             row["hour"] = summarize_outcomes(counts)
     rows.sort(key=lambda row: (row["badge"] in (ACTIVE, IDLE), row["host"], row["name"]))
-    return {"consumers": rows[:MAX_CONSUMERS], "consumer_count": len(rows)}
+    has_releases = any(row["release"] for row in rows)
+    return {"consumers": rows[:MAX_CONSUMERS], "consumer_count": len(rows), "has_releases": has_releases}
 
 
 def build_failure_rows(metrics: MetricsReader, queues: Sequence[str]) -> list[dict[str, Any]]:
     """Returns rows for the consumers of the last hour, including stopped ones, with the most failures first. Returns
-    nothing if no attempt has failed."""
+    nothing if no attempt has failed, or if there is no other consumer to compare with."""
     rows = []
     for (host, pid), counts in metrics.hour_by_consumer(queues).items():
         rows.append({"host": host, "pid": pid, **summarize_outcomes(counts)})
-    if not any(row["failed"] for row in rows):
+    if len(rows) < 2 or not any(row["failed"] for row in rows):
         return []
     rows.sort(key=lambda row: (-row["failed"], -row["attempts"]))
     return rows[:MAX_COMPARED]
@@ -154,7 +155,7 @@ def _build_consumer_row(name: str, reports: list[ConsumerReport]) -> dict[str, A
     memory_sizes = [executor.memory for executor in executors if executor.memory is not None]
     remarks = sorted({report.problem for report in reports if report.problem})
     if any(report.old_code for report in reports):
-        remarks.append("a reload has left it on the old code")
+        remarks.append("This worker is still running the old code after a reload.")
     running_count = sum(report.started for report in reports)
     rate = sum(report.rate for report in reports)
 
@@ -163,7 +164,7 @@ def _build_consumer_row(name: str, reports: list[ConsumerReport]) -> dict[str, A
     elif any(report.stopping for report in reports):
         badge = StatusBadge("warning", "stopping")
     elif any(executor.growth for executor in executors):
-        badge = StatusBadge("warning", "memory grows")
+        badge = StatusBadge("warning", "memory growing")
     elif running_count or rate >= BUSY_RATE:
         badge = ACTIVE
     else:
@@ -217,7 +218,11 @@ def _build_former_context(snapshot: Snapshot, metrics: MetricsReader) -> dict[st
         sightings = [sighting for sighting in sightings if sighting.stopped or sighting.at < answers.asked_at]
     sightings.sort(key=lambda sighting: sighting.stopped is not False)
     rows = [_build_former_row(sighting) for sighting in sightings[:MAX_FORMER]]
-    return {"former": rows, "former_count": len(sightings)}
+    return {
+        "former": rows,
+        "former_count": len(sightings),
+        "has_lost": any(each.stopped is False for each in sightings),
+    }
 
 
 def _exclude_consumers(sightings: list[Sighting], consumer_names: set[str]) -> list[Sighting]:

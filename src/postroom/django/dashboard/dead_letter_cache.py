@@ -48,7 +48,7 @@ class DeadLetterScan:
         """A sentence that says how many dead letters are read so far. It is empty when the scan has ended."""
         if self.has_ended:
             return ""
-        return f"{self._read_count:,} of {self._total_count:,} dead letters are read so far."
+        return f"Still loading: {self._read_count:,} of {self._total_count:,} dead letters are read so far."
 
     def wait(self) -> None:
         """Waits up to ``PAGE_TIMEOUT`` for the scan to end."""

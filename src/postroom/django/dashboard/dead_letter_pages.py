@@ -35,7 +35,7 @@ log = logging.getLogger("postroom")
 
 MOVE_TIMEOUT: Final = 10.0
 """Seconds that a request waits until dead letters are moved. Web servers kill much longer requests."""
-GONE_MESSAGE: Final = "This dead letter is gone: somebody has requeued or dropped it."
+GONE_MESSAGE: Final = "This dead letter is gone. Somebody has already requeued or dropped it."
 MAX_ERRORS: Final = 200
 MAX_COUNT_DIGITS: Final = 9
 
@@ -197,7 +197,7 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
     try:
         until = float(request.POST.get("until", "inf"))
     except ValueError:
-        raise PostroomError("the form is damaged, so nothing was changed: open the page again") from None
+        raise PostroomError("Nothing was changed, because the form was invalid. Open the page again.") from None
     if request.POST.get(action) == "all":
         chooser = choose_dead_letters(group=group_id, until=until, time_range=time_range)
     else:
@@ -230,8 +230,5 @@ def _describe_last_action(request: HttpRequest) -> str:
         if number.isdecimal() and len(number) <= MAX_COUNT_DIGITS:
             return f"{pluralize(int(number), 'dead letter')} {past_tense}."
     if "continues" in request.GET:
-        return (
-            "There are many dead letters. The rest are still being processed: reload this page to see how many are"
-            " left."
-        )
+        return "The remaining dead letters are still being processed. Reload this page to see how many are left."
     return GONE_MESSAGE if "gone" in request.GET else ""

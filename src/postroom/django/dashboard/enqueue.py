@@ -88,8 +88,8 @@ def _build_rerun_form(request: HttpRequest, signatures: dict[str, Signature], or
     signature = signatures.get(original.route.label) or signatures.get(original.name)
     if signature is None:
         raise PostroomError(
-            f"{original.name} is not declared for this queue, so it has no form: "
-            f"type manage.py postroom publish {original.route.name} --again {original.id}"
+            f"{original.name} is not declared for this queue, so it has no form. "
+            f"Instead, run manage.py postroom publish {original.route.name} --again {original.id}"
         )
     return EnqueueForm(request, signature, original)
 
@@ -125,7 +125,7 @@ class EnqueueForm:
 
     def _describe_refusal(self, error: PostroomError) -> str:
         if not self._is_editable:
-            return "the kept arguments no longer fit the job"
+            return "the job no longer accepts the saved arguments"
         problem = str(error)
         if isinstance(error.__cause__, BadBody):
             problem = in_plain_words(str(error.__cause__), self._signature.payload_name)

@@ -15,6 +15,7 @@ from postroom.base.policy.error_groups import extract_exception, prefix_with_ste
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import time_in_id
+from postroom.core.consumer.session.answers import MAX_PAYLOAD_BYTES
 from postroom.errors import PostroomError
 from postroom.extend import LogLine
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
@@ -22,8 +23,9 @@ from postroom.operate.events.dead import error_group_id
 from postroom.operate.events.follow import HISTORY_DELAY, StoryFollower
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.interventions import stop_running_event
+from postroom.operate.events.output import MAX_LENGTH as MAX_OUTPUT_LENGTH
 from postroom.operate.events.query import SearchQuery
-from postroom.operate.events.story import EventStory, may_be_event
+from postroom.operate.events.story import MAX_CHILDREN, EventStory, may_be_event
 from postroom.operate.events.words import describe_closure, hit_phase
 from postroom.operate.queue_names import require_queue
 
@@ -64,6 +66,8 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         "error_group": "",
         "details": None,
         "is_awaited": False,
+        "max_children": MAX_CHILDREN,
+        "max_output": MAX_OUTPUT_LENGTH,
         "rerun_url": build_rerun_url(request.user, story),
         "execution": story.held and story.held.execution,
         **build_progress_context(story.held.progress if story.held else None, with_payload=with_payload),
@@ -71,6 +75,7 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
     if children := story.children:
         context["children"] = build_hit_rows(children.hits, is_readable)
         context["more_children"] = bool(children.more) or children.counts.total() > len(children.hits)
+        context["may_lack_children"] = children.timed_out or not get_monitor().broker.shows_events
     heading = safe(story.id) or "Job"
     if hit is None and 0 <= time.time() - (time_in_id(story.id) or 0.0) < HISTORY_DELAY:
         # A quick job leaves its queue before the history has it.
@@ -111,7 +116,7 @@ def _stop(request: HttpRequest, queue: str) -> HttpResponse:
 def stop_event(request: HttpRequest, queue: str, event_id: str) -> None:
     """Stops a running event, and writes that to the audit log. Raises PostroomError if it cannot be stopped."""
     if not may_be_event(queue, event_id) or not stop_running_event(get_monitor().broker, queue, event_id):
-        raise PostroomError(f"{event_id} cannot be stopped: it has ended, or runs in a batch")
+        raise PostroomError(f"{event_id} cannot be stopped, because it has already ended or is running in a batch")
     record_action(request, "stop", queue, f"stopped {safe(event_id)} of {queue}")
 
 
@@ -141,6 +146,7 @@ def _build_private_details(story: EventStory, hit: SearchHit) -> dict[str, Any]:
         "output": [(item, safe_lines(text)) for item, text in story.output.texts.items()],
         "stack": safe_lines(dedent(execution.stack).rstrip()) if execution else "",
         "payload": format_full_payload(story.displayed_body) if story.displayed_body else "",
+        "is_payload_cut": story.body is None and len(story.displayed_body or b"") >= MAX_PAYLOAD_BYTES,
         "result": format_full_payload(story.result) if story.result else "",
         "fields": list(story.fields.items()),
         "headers": [(name, value) for name, value in sorted(hit.headers.items()) if not name.startswith(h.PREFIX)],

@@ -13,9 +13,12 @@ from postroom.base.policy.error_groups import extract_exception, failed_step, pr
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.states import CancelOutcome
+from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.store import store_of
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow, notify_flow
+from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.dead import choose_dead_letters, error_group_id, requeue_dead_letters
 from postroom.operate.events.flow_details import (
@@ -29,6 +32,7 @@ from postroom.operate.events.flows import (
     rewind_to_step,
 )
 from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
+from postroom.operate.events.item_times import MAX_ATTEMPTS as MAX_ITEM_ATTEMPTS
 from postroom.operate.queue_names import require_queue
 
 from .enqueue import build_rerun_url
@@ -42,8 +46,16 @@ HISTORY_DELAY: Final = 30.0
 MIN_BAR_WIDTH: Final = 0.5
 """The width of the shortest step in the timeline, in percent."""
 NOT_FOUND_MESSAGE: Final = (
-    "There is no flow whose id begins with this: it ended long ago, was deleted, or has not begun."
+    "There is no flow with this id. It may not have started yet, or it ended long ago or was deleted."
 )
+
+
+class _Span(Struct, frozen=True):
+    """When a step or an item has run. Unless it ``is_exact``, it may include a wait for a worker."""
+
+    start: float
+    end: float
+    is_exact: bool = True
 
 
 class FlowAction(Struct, frozen=True):
@@ -54,12 +66,12 @@ class FlowAction(Struct, frozen=True):
 
 
 ACTIONS: Final = {
-    "requeue": FlowAction("requeued", "It continues from the failed step."),
-    "retry": FlowAction("retried", "It is tried again now."),
-    "notify": FlowAction("notified", "The notification is on its way."),
-    "stop": FlowAction("stopped", "Its step is being stopped, and it will be a dead letter."),
-    "cancel": FlowAction("cancelled", "It is cancelled."),
-    "rewind": FlowAction("rewound", "It runs again from that step."),
+    "requeue": FlowAction("requeued", "The flow will continue from the failed step."),
+    "retry": FlowAction("retried", "The flow will be retried now."),
+    "notify": FlowAction("notified", "The notification was sent."),
+    "stop": FlowAction("stopped", "The step is being stopped. The flow will become a dead letter."),
+    "cancel": FlowAction("cancelled", "The flow was cancelled."),
+    "rewind": FlowAction("rewound", "The flow will run again from that step."),
 }
 
 
@@ -77,7 +89,7 @@ def flow_detail(request: HttpRequest, queue: str) -> HttpResponse:
     except BadBody as error:
         return _render_flow(request, broker, queue, problem=f"this is not JSON: {error}")
     if not was_applied:
-        raise PostroomError(f"flow {flow_id} has moved on in the meantime: check its current state")
+        raise PostroomError(f"Nothing was done, because flow {flow_id} has changed. Reload its page.")
     get_monitor().forget(queue)
     description = f"{ACTIONS[action].past_tense} flow {safe(flow_id)} of {queue}"
     if action == "rewind":
@@ -203,7 +215,10 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
         "payload": format_full_payload(details.body) if details.body else "",
         "fields": list(details.fields.items()),
         "result": format_full_payload(details.result) if details.result else "",
-        "steps": _build_timeline(details, details.published),
+        "steps": _build_timeline(details, _read_attempts(get_monitor().broker, flow)),
+        "max_steps": MAX_STEPS,
+        "max_parts": MAX_PARTS,
+        "max_item_attempts": MAX_ITEM_ATTEMPTS,
         "version": repr(flow.since),
         "checkpoints": details.checkpoints,
         "event": event,
@@ -215,59 +230,82 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     }
 
 
-def _build_timeline(details: FlowDetails, published_at: float | None) -> list[dict[str, Any]]:
-    """Places each step on the time since the flow began, in percent. A checkpoint has only the time at which its
-    step ended, so a finished step's bar begins where the one before ends, and includes the wait for a worker."""
+def _read_attempts(broker: Broker, flow: Flow) -> list[RecordedAttempt]:
+    """Returns the flow's latest attempts, oldest first, as far as the history has them."""
+    try:
+        attempts = store_of(broker).find(id=flow.id, queues=[flow.queue], limit=MAX_STEPS)
+    except PostroomError:  # The timeline then shows upper bounds.
+        return []
+    return attempts[::-1]
+
+
+def _build_timeline(details: FlowDetails, attempts: list[RecordedAttempt]) -> list[dict[str, Any]]:
+    """Places the steps and their items on one scale, which is the time since the flow began."""
     if not details.steps:
         return []
     flow_start = min(step.at for step in details.steps)
-    if published_at is not None and details.has_all_steps:
-        flow_start = min(flow_start, published_at)
-    flow_end = time.time()
+    if details.published is not None and details.has_all_steps:
+        flow_start = min(flow_start, details.published)
+    now = time.time()
     if details.flow.state == "dead" and details.flow.since:
-        flow_end = details.flow.since
+        now = details.flow.since
 
     spans = []
     previous_time = flow_start
     for step in details.steps:
         if step.state == "begun":
-            spans.append((step.at, max(flow_end, step.at)))
+            spans.append(_Span(step.at, max(now, step.at)))
         else:
-            spans.append((previous_time, step.at))
+            spans.append(_find_step_span(step, previous_time, attempts))
         previous_time = step.at
 
+    whole = _Span(flow_start, max(span.end for span in spans))
     rows = []
-    for step, span, bar in zip(details.steps, spans, _place_bars(spans, flow_start), strict=True):
-        traceback = safe_lines(step.traceback.rstrip())
+    for step, span in zip(details.steps, spans, strict=True):
+        parts = [{"step": part, **_place_bar(_find_item_span(part, span), whole)} for part in step.listed_parts]
         rows.append(
-            {"step": step, **bar, "outcome": step.outcome, "traceback": traceback, "parts": _build_parts(step, *span)}
+            {
+                "step": step,
+                **_place_bar(span, whole),
+                "outcome": step.outcome,
+                "traceback": safe_lines(step.traceback.rstrip()),
+                "parts": parts,
+            }
         )
     return rows
 
 
-def _build_parts(step: FlowStep, start: float, end: float) -> list[dict[str, Any]]:
-    """Places the items of a parallel step on the time of that step. An item whose own start is not known begins
-    with the step."""
-    parts = step.listed_parts
-    spans = []
-    for part in parts:
-        if part.timing is not None:
-            spans.append((part.timing.started, part.timing.ended))
-        else:
-            spans.append((start, end if part.state == "begun" else part.at))
-    return [{"step": part, **bar} for part, bar in zip(parts, _place_bars(spans, start), strict=True)]
+def _find_step_span(step: FlowStep, previous_time: float, attempts: list[RecordedAttempt]) -> _Span:
+    """Returns when a step has run. Its checkpoint has only its end. It began when the step before it ended or, if the
+    flow had to wait for a worker then, with the flow's next attempt."""
+    item_starts = [part.timing.started for part in step.parts if part.timing is not None]
+    if item_starts and len(item_starts) == step.items:
+        return _Span(min(item_starts), step.at)
+    for attempt in attempts:
+        if attempt.ended >= previous_time and attempt.started <= step.at:
+            return _Span(max(previous_time, attempt.started), step.at)
+    return _Span(previous_time, step.at, is_exact=False)
 
 
-def _place_bars(spans: list[tuple[float, float]], origin: float) -> list[dict[str, str]]:
-    """Returns the duration of each span, and its position and width in percent of the time from ``origin`` on."""
-    origin = min([origin, *(start for start, _ in spans)])
-    total_duration = max([origin, *(end for _, end in spans)]) - origin
-    scale = 100 / (total_duration or 1.0)
-    return [
-        {
-            "duration": format_precise_duration(end - start) if end > start else "",
-            "x": f"{min(100 - MIN_BAR_WIDTH, (start - origin) * scale):.2f}",
-            "width": f"{max(MIN_BAR_WIDTH, (end - start) * scale):.2f}",
-        }
-        for start, end in spans
-    ]
+def _find_item_span(item: FlowStep, step_span: _Span) -> _Span:
+    if item.timing is not None:
+        return _Span(item.timing.started, item.timing.ended)
+    end = step_span.end if item.state == "begun" else item.at
+    return _Span(step_span.start, end, is_exact=False)
+
+
+def _place_bar(span: _Span, whole: _Span) -> dict[str, str]:
+    """Returns the duration of a span, and its position and width in percent of the whole."""
+    seconds = span.end - span.start
+    duration = ""
+    if seconds > 0:
+        duration = format_precise_duration(seconds)
+        if not span.is_exact:
+            duration = f"at most {duration}"
+    scale = 100 / ((whole.end - whole.start) or 1.0)
+    position = max(0.0, span.start - whole.start) * scale
+    return {
+        "duration": duration,
+        "x": f"{min(100 - MIN_BAR_WIDTH, position):.2f}",
+        "width": f"{max(MIN_BAR_WIDTH, seconds * scale):.2f}",
+    }

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
-from postroom.base.formatting import format_duration
+from postroom.base.formatting import describe_duration
 from postroom.base.policy.report import BusyKey, KeyWait
 from postroom.base.text.printable import safe
 from postroom.operate.health.listing import ListedQueue
@@ -13,14 +13,14 @@ from .page import may_see_payloads
 _REASONS: Final[dict[str, str]] = {
     KeyWait.TURN: "its turn",
     KeyWait.ORDER: "an earlier job of this key",
-    KeyWait.LIMIT: "the limit of this key",
-    KeyWait.RATE: "the rate of this key",
+    KeyWait.LIMIT: "this key's limit",
+    KeyWait.RATE: "this key's rate limit",
     KeyWait.QUEUE_LIMIT: "the queue's limit",
-    KeyWait.QUEUE_RATE: "the queue's rate",
+    KeyWait.QUEUE_RATE: "the queue's rate limit",
     KeyWait.RETRY: "a retry or a delay",
-    KeyWait.DEBOUNCE: "its debounce",
+    KeyWait.DEBOUNCE: "its debounce delay",
     KeyWait.PAUSE: "the end of this key's pause",
-    KeyWait.HOLD: "the hold that a job of this key has asked for",
+    KeyWait.HOLD: "the end of this key's hold",
 }
 
 
@@ -48,8 +48,8 @@ def _describe_wait(queue: ListedQueue, key: BusyKey) -> str:
     if queue.figures_or_empty.paused:
         return "the end of the pause"
     if queue.held_for:
-        return f"the queue's hold, for {format_duration(queue.held_for)}"
+        return f"the end of the queue's hold ({describe_duration(queue.held_for)} left)"
     reason = _REASONS.get(key.reason, key.reason)
     if key.seconds is None or key.seconds < 1:
         return reason
-    return f"{reason}, for {format_duration(key.seconds)}"
+    return f"{reason} ({describe_duration(key.seconds)} left)"

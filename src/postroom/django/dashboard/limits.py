@@ -70,7 +70,7 @@ def change_limits(request: HttpRequest, broker: Broker, queue: str) -> None:
         try:
             key = bytes.fromhex(form.get("listed_key", "")).decode()
         except ValueError:
-            raise PostroomError("the form's key is damaged; reload the page") from None
+            raise PostroomError("the key in the form is invalid, so reload the page") from None
     action = form.get("limits", "")
     if action == "remove_unused":
         changes = [limits.remove_unused(store, queue)]

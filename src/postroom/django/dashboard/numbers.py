@@ -131,12 +131,12 @@ def explain_delayed_counts(states: Sequence[ListedQueue], snapshot: Snapshot) ->
     delayed_total = snapshot.listing.delayed_together
     if delayed_total is not None:
         return (
-            "RabbitMQ does not count retrying and scheduled jobs by queue or by kind. "
+            "RabbitMQ cannot count retrying and scheduled jobs for each queue. "
             f"All queues together have {delayed_total:,}, including the timers of flows."
         )
     summaries = [snapshot.summaries[state.queue] for state in states]
     if any(summary.is_sample for summary in summaries):
-        return f"Numbers with ≥ or ≤ come from a sample: the {DELAYED_SAMPLE_SIZE} jobs of a queue that are due next."
+        return f"Numbers with ≥ or ≤ come from a sample of each queue's next {DELAYED_SAMPLE_SIZE} jobs."
     if any(summary.retrying is None for summary in summaries):
         return "Some retrying and scheduled jobs have not been counted yet."
     return ""

@@ -1,11 +1,11 @@
 """The first page: the problems, and all queues."""
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from django.http import HttpRequest, HttpResponse
 
-from postroom.base.formatting import format_count
+from postroom.base.formatting import UNKNOWN, format_count
 from postroom.base.policy.checks import SEVERITY
 from postroom.base.problem import Problem
 from postroom.operate.health.costs import COST_LABELS, UNKNOWN_COST, QueueCost
@@ -25,6 +25,13 @@ MAX_QUEUES: Final = 100
 MAX_RUNNING: Final = 5
 MIN_BACKLOG: Final = 100
 """From this many ready events on, a queue comes before busier ones."""
+
+_COST_NOTES: Final = {
+    "shared": "“Shared” means that other queues ran in the same process, so the queue's own memory is unknown.",
+    " to ": "A range means that a part may belong to another queue in the same process.",
+    "≥": "≥ means that only some jobs were measured.",
+    UNKNOWN: "A dash means that no job was measured.",
+}
 
 
 @page()
@@ -79,11 +86,11 @@ def overview(request: HttpRequest) -> HttpResponse:
         "find": search_text,
         "job_group": job_group,
         "job_groups": group_names(),
-        "parameters": request.GET,
         "sort": sort,
         "sort_label": COST_LABELS.get(sort),
         "cost_labels": COST_LABELS,
         "has_costs": queue_costs is not None,
+        "cost_notes": _explain_costs(rows) if sort else [],
         "match_count": len(matches),
         "now": totals,
         "hour": build_hour_numbers(last_hour, "", links),
@@ -109,6 +116,14 @@ def _sum_costs(group: QueueGroup, queue_costs: dict[str, QueueCost] | None) -> Q
     if queue_costs is None:
         return UNKNOWN_COST
     return sum((queue_costs[queue] for queue in group.queues), start=QueueCost())
+
+
+def _explain_costs(rows: list[dict[str, Any]]) -> list[str]:
+    """Explains those signs that appear among the costs of these rows."""
+    texts = []
+    for row in rows:
+        texts.extend(number.text for number in row["hour"])
+    return [note for sign, note in _COST_NOTES.items() if any(sign in text for text in texts)]
 
 
 def _sort_groups(

@@ -89,8 +89,11 @@ def render_page(
     """
     is_update = "live" in request.GET
     frame = "live" if is_update else "frame"
+    parameters = request.GET.copy()
+    parameters.pop("live", None)  # An update has the same links as the whole page.
     context = {
         "name": name,
+        "parameters": parameters,
         "heading": heading,  # Layouts such as the admin's would repeat a variable called "title".
         "frame": f"postroom/dashboard/{frame}.html",
         "section": SECTIONS.get(name, name),
@@ -142,7 +145,7 @@ def format_reason(reason: str, *, with_payload: bool) -> str:
     """Returns the first line of the reason why an event failed or was buried. Unless ``with_payload`` is true,
     it returns only the exception's type or the text before the colon, because the rest may quote a payload."""
     if with_payload:
-        return first_line(reason) or "no reason is given"
+        return first_line(reason) or "no reason was given"
     return first_line(without_details(reason))
 
 

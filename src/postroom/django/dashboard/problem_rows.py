@@ -1,7 +1,9 @@
 """Builds the rows and sentences that the dashboard shows for problems."""
 
-from collections import ChainMap, Counter
+import re
+from collections import ChainMap
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Any, Final
 
 from django.apps import apps
@@ -10,8 +12,10 @@ from django.urls import reverse
 
 from postroom.base.formatting import pluralize
 from postroom.base.policy.checks import CheckState
+from postroom.base.policy.error_groups import without_bury_prefix
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
+from postroom.extend import owning_queue
 from postroom.extend import settings as current_settings
 
 from .groups import QueueGroup
@@ -19,8 +23,8 @@ from .monitor import Snapshot
 from .page import format_reason, may_see_payloads
 from .remedies import find_remedies, needs_command
 
-MAX_PER_STATE: Final = 4
-"""How many problems of one kind are shown at first, so that many similar ones never hide a different one."""
+MAX_SUBJECTS: Final = 4
+"""Of how many queues or other subjects the problems are shown at first."""
 MAX_MORE: Final = 50
 MAX_ERRORS: Final = 3
 
@@ -45,27 +49,26 @@ def format_verdict(snapshot: Snapshot) -> str:
         return f"{verdict}."
     has_workers = any(summary.workers for summary in snapshot.summaries.values())
     if snapshot.problems[0].state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not has_workers:
-        return "No worker is connected, so all jobs wait."
+        return "No worker is connected, so no jobs are running."
     return pluralize(len(snapshot.problems), "problem")
 
 
 def build_problems_context(problems: Sequence[Problem], snapshot: Snapshot, user: Any) -> dict[str, Any]:
-    """Returns the template context of a list of problems, as this user may see them. The first ``MAX_PER_STATE`` of
-    each state are in ``problems``, and up to ``MAX_MORE`` others in ``more_problems``."""
-    counts_by_state: Counter[CheckState] = Counter()
-    first_problems = []
-    more_problems = []
-    for problem in problems:
-        counts_by_state[problem.state] += 1
-        if counts_by_state[problem.state] <= MAX_PER_STATE:
-            first_problems.append(problem)
-        else:
-            more_problems.append(problem)
+    """Returns the template context of a list of problems, as this user may see them. The problems of a queue or a
+    flow follow each other. Those of the first ``MAX_SUBJECTS`` are in ``problems``, and up to ``MAX_MORE`` others in
+    ``more_problems``."""
+    problems_by_subject: dict[str, list[Problem]] = {}
+    for problem in problems:  # The worst come first.
+        problems_by_subject.setdefault(owning_queue(problem.subject), []).append(problem)
+    groups = list(problems_by_subject.values())
+    first_problems = list(chain.from_iterable(groups[:MAX_SUBJECTS]))
+    more_problems = list(chain.from_iterable(groups[MAX_SUBJECTS:]))
     return {
         "level": problems[0].level.name.lower() if problems else "ok",
         "problems": [_build_problem_row(problem, snapshot, user) for problem in first_problems],
         "more_problems": [_build_problem_row(problem, snapshot, user) for problem in more_problems[:MAX_MORE]],
         "more_count": len(more_problems),
+        "more_labels": list(dict.fromkeys(map(get_problem_label, more_problems))),
     }
 
 
@@ -90,22 +93,29 @@ def _build_problem_row(problem: Problem, snapshot: Snapshot, user: Any) -> dict[
     queues = problem.queues or [problem.queue]
     has_private_details = bool(problem.private or errors)
     with_payload = has_private_details and all(may_see_payloads(user, queue) for queue in queues)
-    descriptions = [problem.what]
     if with_payload:
-        descriptions.append(problem.private)
         examples = ChainMap(*(snapshot.error_examples.get(queue, {}) for queue in queues))
-        errors = [examples.get(error, error) for error in errors]
+        errors = [without_bury_prefix(examples.get(error, error)) for error in errors]
+    headline, *explanation = re.split(r"(?<=\.) (?=[A-Z\d])", problem.description(with_payload))
+    group = owning_queue(problem.subject)
+    address = reverse("postroom:queues") + problem.path if problem.path else ""
+    group_address = address
+    if problem.subject == problem.queue:
+        group_address = reverse("postroom:queue", args=[group])
     remedies = find_remedies(problem, snapshot, user)
     return {
         "problem": problem,
         "level": problem.level.name.lower(),
         "label": get_problem_label(problem),
-        "description": "; ".join(filter(None, descriptions)),
+        "group": group,
+        "group_address": group_address,
+        "headline": headline,
+        "description": " ".join(explanation),
         "errors": list(
             dict.fromkeys(format_reason(error, with_payload=with_payload) for error in errors[:MAX_ERRORS])
         ),
         "more_errors": len(errors) > MAX_ERRORS,
-        "address": reverse("postroom:queues") + problem.path if problem.path else "",
+        "address": address,
         "remedies": remedies,
         "command": _adapt_command(problem.remedy) if needs_command(problem, remedies) else "",
     }

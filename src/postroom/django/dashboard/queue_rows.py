@@ -8,9 +8,9 @@ from django.utils.html import format_html_join
 from msgspec import structs
 
 from postroom.base.bottlenecks import describe_bottleneck
-from postroom.base.formatting import format_count, format_duration, pluralize
+from postroom.base.formatting import describe_duration, format_count, format_duration, pluralize
 from postroom.base.problem import Problem
-from postroom.operate.health.costs import COST_LABELS, QueueCost
+from postroom.operate.health.costs import COST_LABELS, TOLERANCE, QueueCost
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.queue_summary import QueueSummary
 
@@ -79,8 +79,10 @@ def build_queue_row(
 
 def _build_cost_numbers(cost: QueueCost, address: str) -> list[Number]:
     """Returns the costs. Unknown ones are not dimmed, because a phone would leave them out as it does zeros."""
-    figures = zip(COST_LABELS.values(), cost.format(), strict=True)
-    return [Number(label, text, address, "none" if text == "0" else "") for label, text in figures]
+    figures = dict(zip(COST_LABELS.values(), cost.format(), strict=True))
+    if cost.memory.least < TOLERANCE * cost.memory.most:  # All queues of a process would show "0 MB to 121 MB".
+        figures[COST_LABELS["memory"]] = "shared"
+    return [Number(label, text, address, "none" if text == "0" else "") for label, text in figures.items()]
 
 
 def _format_time_to_clear(summaries: Sequence[QueueSummary]) -> str:
@@ -89,10 +91,7 @@ def _format_time_to_clear(summaries: Sequence[QueueSummary]) -> str:
     seconds = max((backlog.time_to_clear or 0.0 for backlog in backlogs), default=0.0)
     if seconds < 1 or any(backlog.is_paused for backlog in backlogs):
         return ""
-    minutes = seconds / 60
-    if minutes >= 2:
-        seconds = round(minutes, 0) * 60
-    return format_duration(seconds)
+    return describe_duration(seconds)
 
 
 def _choose_badge(group: QueueGroup, problem: Problem | None) -> StatusBadge:
@@ -100,7 +99,7 @@ def _choose_badge(group: QueueGroup, problem: Problem | None) -> StatusBadge:
     if problem is not None:
         return StatusBadge(problem.level.name.lower(), get_problem_label(problem))
     if any(part.error is not None for part in group.parts):
-        return StatusBadge("unknown", "not known")
+        return StatusBadge("unknown", "unknown")
     all_figures = [part.figures for part in group.parts if part.figures]
     if not all_figures:
         return StatusBadge("neutral", "not used yet")

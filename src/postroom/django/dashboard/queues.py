@@ -8,7 +8,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
-from postroom.base.formatting import format_duration, pluralize
+from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.checks import Level
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
@@ -21,7 +21,7 @@ from postroom.operate.health.periods import Period
 from postroom.operate.queue_names import require_queue
 
 from .chart import build_charts, get_period
-from .consumers import build_consumers_context, build_failure_rows, build_running_context
+from .consumers import MAX_COMPARED, build_consumers_context, build_failure_rows, build_running_context
 from .enqueue import build_enqueue_url
 from .event import stop_event
 from .groups import QueueGroup, group_queues, read_group_activity
@@ -69,13 +69,13 @@ def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpRe
     flow_queue = flow_queue_of_signals(queue)
     context = {
         "live": True,
-        "parameters": request.GET,
         "row": row,
         "delayed_note": explain_delayed_counts(group.parts, snapshot),
         "flow_parts": group.queues[1:],
         "by_consumer": build_failure_rows(metrics, group.queues),
+        "max_compared": MAX_COMPARED,
         "paused": summary.is_paused,
-        "held_for": format_duration(summary.held_for) if summary.held_for else "",
+        "held_for": describe_duration(summary.held_for) if summary.held_for else "",
         "can_end_hold": state.figures_or_empty.held_for > 0,
         "verdict": pluralize(len(problems), "problem") if problems else "No problems",
         **build_problems_context(problems, snapshot, request.user),
@@ -96,7 +96,7 @@ def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpRe
     }
     if row["badge"].label == "no workers" and not problems:
         context |= {
-            "verdict": "This queue has no workers. Its jobs wait until one starts.",
+            "verdict": "This queue has no workers. Its jobs will wait until you start one.",
             "level": row["badge"].level,
         }
     return render_page(request, "queue", queue, context, queue)

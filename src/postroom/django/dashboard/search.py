@@ -164,7 +164,8 @@ def _render_results(
         "total": _format_hit_count(result),
         "counts_attempts": places_for_state(state) == (HISTORY,),
         "is_cut": bool(result.more) or result.counts.total() > len(result.hits),
-        "gaps": result.gaps,
+        "gaps": result.unusual_gaps,
+        "routine_gaps": [gap for gap in result.gaps if gap in result.routine_gaps],
         "long_search_url": long_search_url,
         "next_page_url": next_page_url,
         "actions": _build_action_links(filters, rows),
@@ -268,5 +269,5 @@ def _describe_last_action(request: HttpRequest) -> str:
     changed_count = int(changed_text)
     message = f"{pluralize(changed_count, 'job')} {action.done}."
     if changed_count < selected_count:
-        message += f" {selected_count - changed_count:,} had started or changed meanwhile."
+        message += f" {selected_count - changed_count:,} had already started or changed."
     return message

@@ -129,5 +129,5 @@ def _decode_marks(text: str) -> set[bytes]:
     try:
         data = base64.urlsafe_b64decode(text)
     except (binascii.Error, ValueError) as error:
-        raise PostroomError("the form is damaged, so nothing was changed: open the preview again") from error
+        raise PostroomError("Nothing was changed, because the form was invalid. Open the preview again.") from error
     return {data[start : start + FINGERPRINT_SIZE] for start in range(0, len(data), FINGERPRINT_SIZE)}

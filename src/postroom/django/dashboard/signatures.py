@@ -100,7 +100,7 @@ class ArgumentField:
 
     def describe_absence(self) -> str:
         if self._takes_only_text and not self._choices:
-            return f'the argument {self.name} is missing. For an empty text, type ""'
+            return f'the argument {self.name} is missing. For an empty string, type ""'
         return f"the argument {self.name} is missing"
 
 
@@ -174,7 +174,7 @@ class JobSignature:
         """Returns the values of the fields for JSON data, and those of removed parameters. Raises WrongPayload."""
         arguments = self._definition.arguments.named(payload)
         if not isinstance(arguments, dict):
-            raise WrongPayload(f"the kept payload is not a call of {self.name}: enqueue a new job instead")
+            raise WrongPayload(f"the saved payload is not a call of {self.name}: enqueue a new job instead")
         keywords_name = self._find_keywords_name()
         if not keywords_name:
             return arguments

@@ -56,7 +56,7 @@ def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpRespon
         "delayed": build_hit_rows(delayed_hits, is_readable),
         "may_retry": any(hit.failed for hit in delayed_hits if hit.queue == queue),
         "limit": MAX_EVENTS,
-        "gaps": result.gaps,
+        "gaps": result.unusual_gaps,
         "was_too_late": "too_late" in request.GET,
     }
     return render_page(request, "waiting", "Waiting jobs", context, queue)

@@ -73,7 +73,7 @@ def respond(visitor: Visitor, method: str, base: str, subpath: str, query: str, 
     except Http404:
         return HttpResponse("There is no such page.\n", "text/plain", 404)
     except PermissionDenied:
-        return HttpResponse("You may not change this queue.\n", "text/plain", 403)
+        return HttpResponse("You do not have permission to change this queue.\n", "text/plain", 403)
     except SuspiciousOperation:
         return HttpResponse("The request has too many fields.\n", "text/plain", 400)
 

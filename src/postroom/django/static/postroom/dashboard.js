@@ -34,7 +34,7 @@ async function refresh() {
     lost.textContent = "";
   } catch {
     if (request !== latest) return;
-    lost.textContent = "The connection to the web server is lost. These numbers are old.";
+    lost.textContent = "The connection to the web server was lost, so this page may be out of date.";
   }
   if (!live.querySelector("[data-done]")) timer = setTimeout(refresh, every);
 }

@@ -28,7 +28,7 @@ def test_a_flow_is_notified_and_run_on_from_its_failed_step(
     assert "this is not JSON" in wrong.content.decode()
     assert "\n[&lt;b&gt;</textarea>" in wrong.content.decode()
     given = {"flow": parcel, "do": "notify", "notification": "<i>address", "value": '{"street": 5}'}
-    assert "on its way" in root.post(address, given, follow=True).content.decode()
+    assert "was sent" in root.post(address, given, follow=True).content.decode()
     postroom.drain(raises=False)
     assert sent[-1] == {"street": 5}
 
@@ -67,13 +67,13 @@ def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, pa
     assert "1 waiting flow<" in get_html(root, "/queues/")
     assert "1 waiting flow<" in get_html(root, "/queues/queue/parcels/")
     answer = root.post(PAGE, {"flow": parcel, "do": "cancel"}, follow=True).content.decode()
-    assert "It is cancelled." in answer
-    assert "has yet to compensate" in answer
+    assert "The flow was cancelled." in answer
+    assert "will run once more to undo" in answer
     assert "Notify" not in answer
     assert 'value="cancel"' not in answer
     postroom.drain()
     assert "Cancelled<" in get_html(root, f"{PAGE}parcel/7%268")
-    assert "has moved on in the meantime" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
+    assert "has changed. Reload its page" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
     assert "No flow is in progress" in get_html(root, "/queues/queue/parcels/flows/")
     assert "There is no flow" in get_html(root, f"{PAGE}nobody")
 
@@ -103,16 +103,16 @@ def test_a_flow_runs_again_from_a_step(staff: Client, root: Client, postroom: An
     assert "Run again" not in get_html(staff, offered)
     assert staff.post(offered, given).status_code == 403
     assert "no checkpoint of a step" in root.post(offered, {**given, "step": ""}).content.decode()
-    assert "It runs again from that step." in root.post(offered, given, follow=True).content.decode()
+    assert "will run again from that step." in root.post(offered, given, follow=True).content.decode()
     assert "has rewound flow offer-1 of offers to step partial" in caplog.text
     postroom.drain(timeouts=False)
-    assert "has moved on in the meantime" in root.post(offered, given).content.decode()  # as after a double click
+    assert "has changed. Reload its page" in root.post(offered, given).content.decode()  # as after a double click
     postroom.drain(timeouts=False)
     assert sent == ["a quote for ada"] * 2
 
 
 def test_a_timer_is_shown_with_its_flow(root: Client, offered: str) -> None:
-    assert "timers of their waits" in get_html(root, "/queues/queue/offers.signals/")
+    assert "timeouts are not counted" in get_html(root, "/queues/queue/offers.signals/")
     page = get_html(root, "/queues/queue/offers.signals/waiting/")
     assert f'href="{offered}"><b>offers: timeout</b>' in page
     assert "due <time" in page

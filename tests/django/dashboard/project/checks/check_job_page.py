@@ -73,4 +73,4 @@ def test_an_update_reads_no_queue_but_notices_a_pause(root, monkeypatch):
 
 def test_a_job_that_was_just_enqueued_is_not_called_unknown(root):
     assert "Enqueued a moment ago" in get_html(root, f"/queues/event/export/?id={new_id()}")
-    assert "Not known" in get_html(root, "/queues/event/export/?id=7")
+    assert "This job was not found" in get_html(root, "/queues/event/export/?id=7")

@@ -129,7 +129,7 @@ def test_the_metrics_of_two_workers_give_one_backlog_and_separate_failures(staff
     eventually(lambda: "Failures by worker" in get_html(staff, "/queues/queue/orders/"))
     page = get_html(staff, "/queues/queue/orders/?period=15min")
     assert re.findall(r"(\d+) ready or prefetched</title>", page) == ["120", "0"]
-    assert page.count("not known</title>") == 13
+    assert page.count("unknown</title>") == 13
     assert page.index(">bad <") < page.index("(75.0 %)") < page.index(">good <")
 
 
@@ -137,7 +137,7 @@ def test_a_paused_queue_has_no_time_to_clear(root: Client, monkeypatch: pytest.M
     set_problems(monkeypatch)
     monkeypatch.setattr("postroom.operate.health.listing.ListedQueue.time_to_clear", 667.0)
     delay("orders", 1, 0, {})
-    assert "about 11 min to clear" in get_html(root, "/queues/")
+    assert "about 11 minutes to clear" in get_html(root, "/queues/")
     root.post("/queues/queue/orders/", {"pause": ""})
     assert "to clear" not in get_html(root, "/queues/")
 

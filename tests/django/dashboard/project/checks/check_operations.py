@@ -69,19 +69,20 @@ def test_values_from_payloads_in_a_problem_need_the_permission(
         Level.WARNING,
         CheckState.BACKLOG_BURST,
         "orders",
-        "900 wait",
+        "900 wait.",
         "",
         "orders",
         "E: <b>",
-        private="most are ada's",
+        private="900 wait. Most are ada's.",
     )
     set_problems(monkeypatch, msgspec.structs.replace(flood, errors=("E: <b>", "NewError: no")))
-    assert '<a href="/queues/queue/orders/">orders</a>: 900 wait; most are ada' in get_html(root, "/queues/")
+    assert '<a href="/queues/queue/orders/">orders</a>' in get_html(root, "/queues/").partition('id="queues"')[0]
+    assert "<strong>900 wait.</strong> Most are ada" in get_html(root, "/queues/")
     page = get_html(staff, "/queues/")
     assert '<code class="error">E</code>' in page
     assert "E: &lt;b&gt;" in get_html(root, "/queues/")
     assert "NewError" in page
-    assert "most are" not in page
+    assert "Most are" not in page
 
 
 @pytest.mark.medium
@@ -124,7 +125,7 @@ def test_charts_have_values_and_name_the_release_that_is_slower(staff: Client) -
     publish_metrics(600, "v3", orders=Counts(100, seconds=240.0))
     eventually(lambda: "v3" in get_html(staff, "/queues/queue/orders/"))
     page = get_html(staff, "/queues/queue/orders/")
-    assert "Slower since release v2 &lt;b&gt;.</strong> A job takes 2.4 s on average, and took 100 ms" in page
+    assert "Slower since release v2 &lt;b&gt;.</strong> A job now takes 2.4 s on average, up from 100 ms" in page
     for value in ("100 succeeded, 4 failed", "4 failed, 1 of them dead", "p50 ≤ 3 s, .* mean 2.5 s"):
         assert re.search(rf"<title>\d\d:\d\d \(release v2 &lt;b&gt;\): {value}", page)
     assert "slower since release v2" in get_html(staff, "/queues/")
@@ -132,7 +133,7 @@ def test_charts_have_values_and_name_the_release_that_is_slower(staff: Client) -
     publish_metrics(120, "v4", orders=Counts(100, seconds=11.0))
     eventually(lambda: "Slower since" not in get_html(staff, "/queues/queue/orders/"))
     publish_metrics(60, "v2 <b>", orders=Counts(100, seconds=300.0))  # a rollback
-    eventually(lambda: "takes 3 s on average, and took 110 ms" in get_html(staff, "/queues/queue/orders/"))
+    eventually(lambda: "takes 3 s on average, up from 110 ms" in get_html(staff, "/queues/queue/orders/"))
 
 
 def test_consumers_show_their_memory_release_and_events(
@@ -202,8 +203,8 @@ def test_consumers_that_cannot_be_asked_are_not_called_absent(staff: Client, mon
 
     monkeypatch.setattr(type(broker()), "reports", refuse)
     page = get_html(staff, "/queues/consumers/")
-    assert "The workers cannot be asked: no permission" in page
-    assert "No worker answers" not in page
+    assert "The workers could not be reached: no permission" in page
+    assert "No worker is responding" not in page
 
 
 @pytest.mark.medium
@@ -224,7 +225,7 @@ def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
     assert root.post("/queues/schedules/orders/", {"name": "stocktaking"}).status_code == 404
     assert root.get(address).status_code == 200
     assert not postroom.published("stocktaking")
-    assert "An extra job is enqueued" in root.post(address, follow=True).content.decode()
+    assert "An extra job was enqueued" in root.post(address, follow=True).content.decode()
     assert len(postroom.published("stocktaking")) == 1
     assert [(each.who, each.action) for each in audit.audit_entries(broker(), 9)] == [("grace", "run")]
 
@@ -235,7 +236,7 @@ def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: An
     due = datetime(2026, 1, 1, tzinfo=UTC)
     Schedule.objects.update(latest=due)
     recorded(RecordedAttempt("orders", "another", time.time(), 2.0, "consumed"))
-    assert 'data-name="Last attempt">not known' in get_html(root, "/queues/schedules/")
+    assert 'data-name="Last attempt">unknown' in get_html(root, "/queues/schedules/")
     recorded(RecordedAttempt("orders", stored.event_id(due), time.time(), 2.0, "buried"))
     assert ">dead<" in get_html(root, "/queues/schedules/")
     root.post("/queues/schedules/orders/", {"name": "stocktaking"})
@@ -272,7 +273,7 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
     plan = PlannedSchedule("celery-beat.clean", "every 1h", datetime.now(UTC), datetime.now(UTC) + timedelta(hours=1))
     monkeypatch.setattr("postroom.django.dashboard.schedules.search_schedules", lambda *_: ([plan], 1))
     recorded(RecordedAttempt(plan.queue, "tick", time.time(), 0.1, "consumed"))
-    assert "not known" in get_html(staff, "/queues/schedules/")
+    assert ">unknown" in get_html(staff, "/queues/schedules/")
     recorded(
         RecordedAttempt(
             "celery.celery", "task", time.time(), 2.0, "buried", parent_queue=plan.queue, parent_id="tick"

@@ -86,8 +86,10 @@ def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
     assert postroom.published("orders")  # the transaction of the test counts as committed
     page = get_html(staff, "/queues/")
     assert "No worker is connected" in page
-    assert re.search(r"no worker serves \d+ queues \(orders, .*\), 1 job waiting", page)
-    assert "no worker serves it, 1 job waiting" in get_html(staff, "/queues/queue/orders/")
+    assert re.search(r"No worker is running for \d+ queues \(orders, .*\)\..* 1 job is waiting", page)
+    assert re.search(
+        "No worker is running for this queue.* 1 job is waiting", get_html(staff, "/queues/queue/orders/")
+    )
     assert "No dead letters." in get_dead_letters_page(staff)
 
     def has_the_live_part() -> bool:
@@ -156,7 +158,10 @@ def test_many_letters_are_moved_after_the_answer(
         lambda *which: answered.wait(TIMEOUT) and apply_to_dead_letters(*which),
     )
     monkeypatch.setattr("postroom.django.dashboard.dead_letter_pages.MOVE_TIMEOUT", 0)
-    assert "The rest are still being processed" in root.post(error, {"requeue": "all"}, follow=True).content.decode()
+    assert (
+        "remaining dead letters are still being processed"
+        in root.post(error, {"requeue": "all"}, follow=True).content.decode()
+    )
     answered.set()
     eventually(lambda: broker().figures("orders").ready == 500)
 
@@ -316,7 +321,7 @@ def test_failed_events_run_now(root: Client, staff: Client, postroom: Any) -> No
     assert [each.id for each in broker().peek("orders", 9)] == [failed.id]
     root.post(address, {"retry": planned[1]})
     assert [each.id for each in broker().peek("orders", 9)] == [failed.id, planned[1]]
-    assert "Run all that have failed" not in get_html(root, address)
+    assert "Run failed and postponed" not in get_html(root, address)
 
 
 def test_a_queue_that_is_slower_than_usual_is_named(staff: Client) -> None:
@@ -327,7 +332,7 @@ def test_a_queue_that_is_slower_than_usual_is_named(staff: Client) -> None:
         counts = {"orders": Counts(consumed=events, seconds=seconds)}
         record = MetricsRecord("host-1", int(ago), now - ago, counts)
         broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, now - ago)], 0, TIMEOUT)
-    says = "its jobs take 2.0 s each, 200 times as long as usual"
+    says = "Each takes 2 seconds, 200 times as long as usual"
     eventually(lambda: says in get_html(staff, "/queues/queue/orders/"))
 
 

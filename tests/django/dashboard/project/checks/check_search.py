@@ -170,7 +170,7 @@ def test_finished_events_are_found_and_their_details_need_the_permission(
     page = get_unescaped_html(staff, "/queues/finished/?id=01K002")
     assert "500 ms" in page
     assert "01K001" not in page
-    assert "Not known" in get_unescaped_html(staff, "/queues/finished/?queue=other")
+    assert "A matching job may still exist" in get_unescaped_html(staff, "/queues/finished/?queue=other")
     (older,) = re.findall(r'href="([^"]*)">Older', page := get_unescaped_html(staff, "/queues/finished/"))
     assert len(re.findall('class="payload"', page + get_unescaped_html(staff, older))) == 150
     assert len(re.findall('class="payload"', get_unescaped_html(staff, "/queues/finished/?release=v2"))) == 1
