@@ -1,5 +1,9 @@
 """The rule for a queue's concurrency. ``tests/core/consumer/sizing`` has it in a consumer."""
 
+import heapq
+import statistics
+from random import Random
+
 import pytest
 
 from postroom.base.policy.concurrency import ConcurrencyLimit
@@ -159,3 +163,52 @@ def test_a_new_queue_that_has_needed_more_slots_doubles_after_its_first_round():
         rule.tick(second, second, 8)
     rule.ended(10, 8, 9, succeeded=True)
     assert rule.limit == 18
+
+
+SCATTER = {
+    "log-normal": lambda random: min(8, random.lognormvariate(0, 1)),
+    "exponential": lambda random: random.expovariate(1),
+    "half are slow": lambda random: random.choice([0.1, 2]),
+    "a fifth is slow": lambda random: random.choice([0.2, 0.2, 0.2, 0.2, 4]),
+}
+
+
+def scattered(kind, seed, jobs):
+    """Returns durations whose mean is one second."""
+    random = Random(seed)
+    durations = [SCATTER[kind](random) for _ in range(jobs)]
+    mean = statistics.fmean(durations)
+    return [seconds / mean for seconds in durations]
+
+
+def starts(durations, capacity=64):
+    """Starts each job when a slot is free, and returns the time and the number of running jobs at each start. The
+    jobs call a partner that slows down in proportion to the calls beyond its capacity."""
+    rule, now, running, started = ConcurrencyLimit(), 0.0, [], []
+    for work in durations:
+        while len(running) >= rule.slots(now):
+            rule.filled()
+            now, seconds = heapq.heappop(running)
+            rule.ended(now, seconds, 1, succeeded=True)
+        seconds = work * max(1, (len(running) + 1) / capacity)
+        heapq.heappush(running, (now + seconds + 1e-6, seconds))
+        started.append((now, len(running)))
+    return started
+
+
+@pytest.mark.parametrize("kind", SCATTER)
+def test_scatter_is_not_taken_for_a_slowdown(kind):
+    even_end, _ = starts([1] * 900)[-1]
+    ends = [starts(scattered(kind, seed, 900))[-1][0] for seed in range(40)]
+    assert sum(end > 1.5 * even_end for end in ends) <= 2
+
+
+@pytest.mark.parametrize("capacity", [8, 16])
+@pytest.mark.parametrize("kind", SCATTER)
+def test_scatter_does_not_hide_a_partner_that_slows_down(kind, capacity):
+    loads = []
+    for seed in range(10):
+        later_starts = starts(scattered(kind, seed, 2000), capacity)[500:]
+        loads.append(statistics.fmean(running for _, running in later_starts))
+    assert statistics.median(loads) <= 2 * capacity
+    assert max(loads) < 48
