@@ -14,6 +14,8 @@ from postroom.base.wire.event import Progress
 from .failures import FailureReport
 from .key_rules import StartLimits
 
+MAX_PAYLOAD_BYTES: Final = 2000
+"""How much of its payload a ``HeldEventReport`` has."""
 MAX_RUNNING: Final = 100
 MIN_RUN_TIME: Final = 1e-6
 """The seconds that an event is assumed to take at least, so that no calculation divides by zero."""

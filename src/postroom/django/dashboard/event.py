@@ -12,10 +12,10 @@ from django.urls import reverse
 
 from postroom.base.formatting import format_time
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
+from postroom.base.policy.report import MAX_PAYLOAD_BYTES
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import time_in_id
-from postroom.core.consumer.session.answers import MAX_PAYLOAD_BYTES
 from postroom.errors import PostroomError
 from postroom.extend import LogLine
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies

@@ -13,8 +13,6 @@ from postroom.base.policy.error_groups import extract_exception, failed_step, pr
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.states import CancelOutcome
-from postroom.core.history.attempt import RecordedAttempt
-from postroom.core.history.store import store_of
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow, notify_flow
@@ -33,6 +31,7 @@ from postroom.operate.events.flows import (
 )
 from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
 from postroom.operate.events.item_times import MAX_ATTEMPTS as MAX_ITEM_ATTEMPTS
+from postroom.operate.events.item_times import ItemTime, read_attempt_times
 from postroom.operate.queue_names import require_queue
 
 from .enqueue import build_rerun_url
@@ -215,7 +214,7 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
         "payload": format_full_payload(details.body) if details.body else "",
         "fields": list(details.fields.items()),
         "result": format_full_payload(details.result) if details.result else "",
-        "steps": _build_timeline(details, _read_attempts(get_monitor().broker, flow)),
+        "steps": _build_timeline(details, read_attempt_times(get_monitor().broker, flow.queue, flow.id)),
         "max_steps": MAX_STEPS,
         "max_parts": MAX_PARTS,
         "max_item_attempts": MAX_ITEM_ATTEMPTS,
@@ -230,16 +229,7 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     }
 
 
-def _read_attempts(broker: Broker, flow: Flow) -> list[RecordedAttempt]:
-    """Returns the flow's latest attempts, oldest first, as far as the history has them."""
-    try:
-        attempts = store_of(broker).find(id=flow.id, queues=[flow.queue], limit=MAX_STEPS)
-    except PostroomError:  # The timeline then shows upper bounds.
-        return []
-    return attempts[::-1]
-
-
-def _build_timeline(details: FlowDetails, attempts: list[RecordedAttempt]) -> list[dict[str, Any]]:
+def _build_timeline(details: FlowDetails, attempts: list[ItemTime]) -> list[dict[str, Any]]:
     """Places the steps and their items on one scale, which is the time since the flow began."""
     if not details.steps:
         return []
@@ -275,7 +265,7 @@ def _build_timeline(details: FlowDetails, attempts: list[RecordedAttempt]) -> li
     return rows
 
 
-def _find_step_span(step: FlowStep, previous_time: float, attempts: list[RecordedAttempt]) -> _Span:
+def _find_step_span(step: FlowStep, previous_time: float, attempts: list[ItemTime]) -> _Span:
     """Returns when a step has run. Its checkpoint has only its end. It began when the step before it ended or, if the
     flow had to wait for a worker then, with the flow's next attempt."""
     item_starts = [part.timing.started for part in step.parts if part.timing is not None]

@@ -120,7 +120,7 @@ def _sum_costs(group: QueueGroup, queue_costs: dict[str, QueueCost] | None) -> Q
 
 def _explain_costs(rows: list[dict[str, Any]]) -> list[str]:
     """Explains those signs that appear among the costs of these rows."""
-    texts = []
+    texts: list[str] = []
     for row in rows:
         texts.extend(number.text for number in row["hour"])
     return [note for sign, note in _COST_NOTES.items() if any(sign in text for text in texts)]

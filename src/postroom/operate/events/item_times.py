@@ -42,3 +42,12 @@ def read_item_times(broker: Broker, flow_id: str) -> dict[str, ItemTime]:
         has_failed = latest.outcome != "consumed"
         times[item_id] = ItemTime(latest.queue, own_attempts[-1].started, latest.ended, has_failed=has_failed)
     return times
+
+
+def read_attempt_times(broker: Broker, queue: str, flow_id: str) -> list[ItemTime]:
+    """Returns the times of a flow's own attempts, oldest first, as far as the history has them."""
+    try:
+        attempts = store_of(broker).find(id=flow_id, queues=[queue], limit=MAX_ATTEMPTS)
+    except PostroomError:  # The steps are shown without these times.
+        return []
+    return [ItemTime(queue, each.started, each.ended, each.outcome != "consumed") for each in reversed(attempts)]

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import json, structs
 
-from postroom.base.policy.report import ConsumerReport, HeldEventReport, RunningEventReport
+from postroom.base.policy.report import MAX_PAYLOAD_BYTES, ConsumerReport, HeldEventReport, RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.encryption import masked_json
 from postroom.brokers.merged_reports import merged
@@ -28,7 +28,6 @@ from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState, PendingCancellation
 
 MAX_ANSWER_BYTES: Final = 60_000  # The details of an event must fit into one datagram on SQLite.
-MAX_PAYLOAD_BYTES: Final = 2000
 MAX_STACK_LENGTH: Final = 5000
 
 
