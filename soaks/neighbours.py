@@ -14,7 +14,7 @@ PgBouncer in transaction mode, with its defaults of 20 connections to the server
 One worker has a backlog of every kind all the time. Three workers share this machine, and each takes all its cores
 for its own. So they have a backlog only of the kinds that the database or a partner limits. The others keep arriving.
 
-The row ``clients`` has other jobs and goals, which ``neighbours_clients.py`` describes.
+The rows ``clients`` and ``scatter`` have other jobs and goals, which their own modules describe.
 """
 
 import json
@@ -30,6 +30,7 @@ from itertools import pairwise
 import psycopg
 from msgspec import Struct
 
+from soaks import neighbours_scatter
 from soaks.apps.neighbours.kinds import KINDS
 from soaks.apps.neighbours.partners import Partners, serving_partners
 from soaks.apps.neighbours.visitors import Visitors
@@ -60,6 +61,7 @@ ROWS = {
     "one-pgbouncer": Row(1, pooled=True),
     "three-pgbouncer": Row(3, pooled=True),
     "clients": None,
+    "scatter": None,
 }
 
 
@@ -85,6 +87,10 @@ def run(short: bool = False, row: str | None = None, seconds: float | None = Non
 
             with scene("postgresql") as here:
                 neighbours_clients.play(result, here, seconds, short=short)
+                _report_misses(result, name, here)
+        elif name == "scatter":
+            with scene("sqlite") as here:
+                neighbours_scatter.play(result, here, seconds, short=short)
                 _report_misses(result, name, here)
         else:
             _play(result, name, seconds, short)

@@ -12,6 +12,11 @@ def test_the_short_form_holds(case):
     short_forms.assert_soak_passes(case, "sqlite")
 
 
+@pytest.mark.slow
+def test_jobs_with_scattered_durations_all_succeed():
+    short_forms.assert_soak_passes("neighbours", row="scatter")
+
+
 def test_no_soak_is_forgotten():
     listed = {
         *short_forms.ON_SQLITE,

@@ -1,8 +1,9 @@
-"""Three services on one port of loopback.
+"""Four services on one port of loopback.
 
 - ``/hanging`` answers quickly until ``begin_to_hang`` is called, and then never.
 - ``/slow`` handles four calls at a time, and lets the others wait.
 - ``/refusing`` handles five calls at a time, and answers the others with 429.
+- ``/scattered`` handles eight calls at a time, whose durations are log-normal, and lets the others wait.
 """
 
 import threading
@@ -11,8 +12,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from random import Random
 
 ANSWER_SECONDS = 0.2
+SCATTERED_CAPACITY = 8
+
+
+def scattered_seconds(random: Random) -> float:
+    """Returns a duration whose mean is about ``ANSWER_SECONDS``."""
+    return ANSWER_SECONDS * min(5.0, random.lognormvariate(-0.5, 1.0))
 
 
 class Partners(ThreadingHTTPServer):
@@ -24,6 +32,8 @@ class Partners(ThreadingHTTPServer):
         self._hangs = False
         self._slow_slots = threading.Semaphore(4)
         self._refusing_slots = threading.Semaphore(5)
+        self._scattered_slots = threading.Semaphore(SCATTERED_CAPACITY)
+        self._random = Random(1)
 
     def begin_to_hang(self) -> None:
         self._hangs = True
@@ -44,6 +54,11 @@ class Partners(ThreadingHTTPServer):
         self._refusing_slots.release()
         return status
 
+    def scattered(self) -> HTTPStatus:
+        with self._scattered_slots:
+            self.closed.wait(scattered_seconds(self._random))
+        return HTTPStatus.OK
+
     def _work(self) -> HTTPStatus:
         if not self.closed.is_set():
             time.sleep(ANSWER_SECONDS)
@@ -58,8 +73,8 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        services = {"/hanging": self.server.hanging, "/slow": self.server.slow, "/refusing": self.server.refusing}
-        self.send_response_only(services[self.path]())
+        service = getattr(self.server, self.path.removeprefix("/"))
+        self.send_response_only(service())
         self.end_headers()
 
 
