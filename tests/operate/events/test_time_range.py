@@ -58,6 +58,9 @@ def test_a_time_is_stated_in_the_local_zone(in_berlin, text):
     [
         *[(text, "2027-01-04 12:30:00") for text in ("2H", "2 hours", "2 Hours  ago", "120 MIN", "2hrs", "7200 s")],
         *[(text, "2027-01-02 09:05:00") for text in ("2027-01-02 9:05", "2027-1-2 9:05", " 2027-01-2  09:05 ")],
+        *[(text, "2027-01-04 13:00:00") for text in ("1h30m", "1h 30m", "1 hour 30 minutes ago")],
+        *[(text, "2027-01-04 09:00:00") for text in ("9:00", "09:00:00", "8:00 UTC")],
+        ("22:00", "2027-01-04 22:00:00"),
         ("Now", "2027-01-04 14:30:01"),
         ("1w", "2026-12-28 14:30:00"),
         ("today", "2027-01-04 00:00:00"),
@@ -72,14 +75,27 @@ def test_a_time_is_read_as_people_type_it(in_berlin, typed, meant):
 @pytest.mark.parametrize(
     "text",
     [
-        *("2 months", "2ms", "today 25:00", "2027-1-2 9"),
-        *("", "2", "2M", "-2h", "nan", "22:00", "999999999d", "1801011200000", "2027-02-30", "2027-01-02+01:00"),
+        *("2 months", "2ms", "today 25:00", "2027-1-2 9", "1h30", "1h30M", "9:0"),
+        *("", "2", "2M", "-2h", "nan", "25:00", "999999999d", "1801011200000", "2027-02-30", "2027-01-02+01:00"),
         *("2027-01-02T22:00:00 01:00", "2027-01-02 22:00 EST", "2026-10-25 02:30", "2027-03-28 02:30"),
     ],
 )
 def test_an_unclear_time_is_refused(in_berlin, text):
     with pytest.raises(InvalidTimeRange, match=r"of 'until' .*: give an"):
         parse_time_range(until=text)
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("2026-03-29 02:30", "does not exist, because the clocks skip it"),
+        ("2026-10-25 02:30", "is ambiguous"),
+        ("2026-03-29 02:30 EST", "is not in the local time zone"),
+    ],
+)
+def test_a_skipped_time_is_told_from_a_repeated_one(in_berlin, text, problem):
+    with pytest.raises(InvalidTimeRange, match=problem):
+        parse_time_range(text)
 
 
 def test_a_range_keeps_its_meaning_in_links_while_the_clocks_change(in_berlin):

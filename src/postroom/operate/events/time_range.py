@@ -13,10 +13,10 @@ from postroom.base.system.durations import UNIT_SECONDS
 from postroom.errors import PostroomError
 
 # A capital M alone is left out, because it may mean months.
-_AGE: Final = re.compile(
-    r"(?P<number>\d+(\.\d+)?) ?(?P<unit>(?-i:m)|[shdw]|(sec|second|min|minute|hr|hour|day|week)s?)( ago)?",
-    re.IGNORECASE,
+_AGE_PART: Final = re.compile(
+    r"(\d+(?:\.\d+)?) ?((?-i:m)|[shdw]|(?:sec|second|min|minute|hr|hour|day|week)s?)", re.IGNORECASE
 )
+_AGE: Final = re.compile(rf"( ?{_AGE_PART.pattern})+( ago)?", re.IGNORECASE)
 _AGE_UNIT_SECONDS: Final = UNIT_SECONDS | {"w": 7 * UNIT_SECONDS["d"]}
 _DAYS_AGO: Final = {"TODAY": 0, "YESTERDAY": 1}
 _LEADING_DATE: Final = re.compile(r"^\d{4}-\d\d?-\d\d?( \d\d?:)?")
@@ -79,12 +79,12 @@ def parse_time_range(since: str | None = None, until: str | None = None) -> Time
 def _parse_bound(name: str, text: str, now: float) -> float:
     subject = f"the value {text!r} of {name!r}"
     text = " ".join(text.split())
-    age = _AGE.fullmatch(text)
     try:
         if text.lower() == "now":
             timestamp = now + 1  # ``now`` is rounded down, and what has just happened belongs before this time.
-        elif age is not None:
-            timestamp = now - float(age["number"]) * _AGE_UNIT_SECONDS[age["unit"][0].lower()]
+        elif _AGE.fullmatch(text):
+            parts = _AGE_PART.findall(text.lower())
+            timestamp = now - sum(float(number) * _AGE_UNIT_SECONDS[unit[0]] for number, unit in parts)
         else:
             timestamp = _parse_date(subject, _to_iso(text.upper()))
         return _local_datetime(timestamp).timestamp()  # This refuses a time beyond the calendar.
@@ -93,7 +93,10 @@ def _parse_bound(name: str, text: str, now: float) -> float:
 
 
 def _to_iso(text: str) -> str:
-    """Replaces ``TODAY`` or ``YESTERDAY`` by its date, and adds the zeros that are missing in ``2027-1-2 9:00``."""
+    """Replaces ``TODAY`` or ``YESTERDAY`` by its date, and adds the zeros that are missing in ``2027-1-2 9:00``.
+    A time without a date is today's."""
+    if re.match(r"\d\d?:\d\d", text):
+        text = f"TODAY {text}"
     day, space, rest = text.partition(" ")
     if day in _DAYS_AGO:
         text = f"{date.today() - timedelta(days=_DAYS_AGO[day])}{space}{rest}"
@@ -115,10 +118,15 @@ def _parse_date(subject: str, text: str) -> float:
     else:  # These differ in an hour that a change of the clocks repeats or skips.
         readings = [_local_datetime(moment.replace(fold=fold).timestamp()) for fold in (0, 1)]
     timestamps = {reading.timestamp() for reading in readings if zone in (None, reading.tzname())}
-    if len(timestamps) != 1:
-        problem = "is ambiguous, because the clocks change then" if timestamps else "is not in the local time zone"
-        raise InvalidTimeRange(f"{subject} {problem}: give an offset, as in 2027-01-02 22:00+01:00")
-    return timestamps.pop()
+    if len(timestamps) == 1:
+        return timestamps.pop()
+    if not timestamps:
+        problem = "is not in the local time zone"
+    elif readings[0].replace(tzinfo=None) == moment:
+        problem = "is ambiguous, because the clocks change then"
+    else:
+        problem = "does not exist, because the clocks skip it"
+    raise InvalidTimeRange(f"{subject} {problem}: give an offset, as in 2027-01-02 22:00+01:00")
 
 
 def _local_datetime(timestamp: float) -> datetime:
