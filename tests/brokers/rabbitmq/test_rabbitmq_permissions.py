@@ -8,6 +8,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -153,6 +154,18 @@ def test_one_declares_one_runs_and_one_publishes(accounts: Accounts, stage: Stag
     doctor = accounts.command("shop-worker", "doctor", "--app", "tests.apps.surrounded")
     assert "problem" not in doctor.stdout
     deploy.close()
+
+
+@pytest.mark.medium
+def test_a_lookup_says_that_the_account_may_not_read_the_dead_letters(accounts: Accounts) -> None:
+    accounts.node.add_user("shop-status", "secret")
+    accounts.node.set_permissions("prod", "shop-status", ".*", ".*", r"^(?!unread\.dead$)")
+    with closing(connect(accounts.url("shop-deploy"))) as deploy:
+        deploy.add_dead("unread", [message()])
+    with closing(connect(accounts.url("shop-status"))) as broker, pytest.raises(BrokerError) as raised:
+        broker.find("unread", "any")
+    assert str(raised.value).startswith("this account may not read the RabbitMQ queue 'unread.dead'")
+    assert "requeued" not in str(raised.value)
 
 
 @pytest.mark.medium

@@ -10,7 +10,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError
 
 from . import due_times, messages, readers, topology
-from .amqp.connection import AMQPConnection
+from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, confirmed, lock
 from .confirms import ConfirmChannel
 from .rotation import CarefulReader, rotate
@@ -60,6 +60,11 @@ async def sweep(
     except readers.QueueLocked:
         raise
     except BrokerError as error:
+        if isinstance(error, NotPermitted) and "access to queue" in str(error):
+            raise BrokerError(
+                f"this account may not read the RabbitMQ queue {topology.dead(queue)!r} ({error}): "
+                "give it the permission to read that queue"
+            ) from error
         raise BrokerError(
             f"the sweep of the dead letters of {queue!r} stopped: {error}."
             f" {action_counts[SweepAction.REQUEUE]} were requeued"
