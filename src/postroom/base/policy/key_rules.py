@@ -156,7 +156,7 @@ class KeyRules(Struct, frozen=True, dict=True):
             alternative = 'give a rate, such as rate="1/m"'
         elif any(uniqueness.keep == "first" for uniqueness in self.unique.values()):
             option = 'keep="first"'
-            alternative = "use once=True with your own event_id"
+            alternative = "use once=True with your own job_id"
         elif self.key_headers.get(UNIQUE) == h.UNIQUE_KEY:
             option = "unique_by with limit_by or on a shared queue"
             alternative = "give the job its own queue, without limit_by"
