@@ -16,6 +16,7 @@ from postroom.base.wire import headers as h
 from testbed.simulator import programs
 from testbed.simulator.database import SimulatedDatabase
 from tests import long_runs
+from tests.base.policy.test_concurrency import scattered
 
 APP = "tests.apps.sized"
 
@@ -88,6 +89,19 @@ def test_a_backlog_gets_the_concurrency_that_helps_it(simulated, queue, most, ex
     assert most_at_once(simulated) == most
     assert len(simulated.children(worker.pid)) == executors
     assert bottleneck(simulated, queue).startswith(reason)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("kind", ["log-normal", "half are slow"])
+def test_a_backlog_with_scattered_durations_ends_about_as_soon_as_an_even_one(simulated, kind, seed):
+    """About one seed in forty takes longer. The tests of the rule try many seeds, and bound that share."""
+    simulated.publish("waits", *({"seconds": seconds} for seconds in scattered(kind, seed, 900)))
+    start(simulated)
+    simulated.until(lambda: len(simulated.effects("begin")) == 900, 120)
+    starts = [effect["at"] for effect in simulated.effects("begin")]
+    even_seconds = 16  # 56 jobs of a second start while the limit doubles, and the others in waves of 64.
+    assert max(starts) - min(starts) <= 1.5 * even_seconds
 
 
 @pytest.mark.medium
