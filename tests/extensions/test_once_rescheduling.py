@@ -4,11 +4,13 @@ import importlib
 import sys
 import time
 from contextlib import nullcontext
+from itertools import product
 
 import pytest
 
 from postroom import BatchWorker, assign_queue, cancel_event, event_status, queue_json_publish
 from postroom.core.runtime.runtime import override
+from postroom.extend import relay_of_process
 from testbed.waiting import TIMEOUT
 
 APP = "tests.apps.trials"
@@ -112,6 +114,29 @@ def test_calls_are_rescheduled_on_each_broker(anywhere, deployed, way):
     started = dict(deployed.calls())
     assert all(started[kind] >= enqueued[kind] + delay - 0.1 for kind in KINDS)
     assert all(anywhere.broker.peek_delayed(kind, 9) == [] for kind in KINDS)
+
+
+@pytest.mark.slow
+def test_a_replacement_that_waits_in_the_outbox_is_not_shown_as_cancelled(anywhere, deployed):
+    jobs = [getattr(deployed, kind) for kind in KINDS]
+    delays = {"scheduled": HOUR, "ready": 0}
+    for job, phase in product(jobs, delays):
+        job.with_options(job_id=phase, delay=HOUR).enqueue("first")
+        assert job.cancel(phase, running=True)
+        assert job.status(phase).phase == "cancelled"
+    relay_of_process().pause(TIMEOUT)
+    try:
+        for job, phase in product(jobs, delays):
+            with deployed.Session.begin():
+                job.with_options(job_id=phase, delay=delays[phase]).enqueue("second")
+            status = job.status(phase)
+            assert (status.phase, status.due or 0) == (phase, pytest.approx(delays[phase], abs=60))
+            with deployed.Session.begin():
+                job.cancel(phase, running=True)
+            assert job.status(phase).phase == "cancelled"
+    finally:
+        relay_of_process().go_on()
+        relay_of_process().finish(TIMEOUT)
 
 
 @pytest.mark.parametrize("in_session", [False, True])

@@ -16,7 +16,7 @@ from postroom.base.wire.retries import delayed_phase
 from postroom.base.wire.states import EventState, Outcome, Phase
 from postroom.extend import QueueLike, Route, broker, find_route
 
-from .locate import EventFacts, find_closure, locate
+from .locate import EventFacts, find_closure, in_outbox, locate
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 """The values of ``EventState`` as plain text, which is their public type. An event in hand is ready or running."""
@@ -118,6 +118,9 @@ def _read_status(route: Route[Any], event_id: str) -> EventStatus:
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
     facts = locate(broker(), queue, event_id)
+    if facts.outcome is Outcome.CANCELLED:
+        # A replacement with the same id may be in an outbox, or may have reached the broker since it was asked.
+        facts = in_outbox(queue, event_id) or locate(broker(), queue, event_id)
     result = None
     error = facts.error
     if facts.state is EventState.DONE and facts.stored is not None:

@@ -6,7 +6,7 @@ No store knows every event. The broker and its consumers have those that have no
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from msgspec import Struct
 
@@ -16,8 +16,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState, Outcome
-from postroom.errors import BrokerError, PostroomError
-from postroom.extend import Broker, InspectedEvent, MissingQueue, current, read_closure, store_of
+from postroom.errors import BrokerError, OutboxError, PostroomError
+from postroom.extend import Broker, InspectedEvent, MissingQueue, current, read_closure, relayed_sources, store_of
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow
@@ -27,6 +27,8 @@ from .results.states import ENDED, FlowState
 from .results.stored_outcome import StoredOutcome
 
 log = logging.getLogger("postroom")
+
+MAX_OUTBOX_ROWS = 1000
 
 
 class EventFacts(Struct):
@@ -124,6 +126,24 @@ def in_history(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     if attempt.final_outcome is Outcome.SUCCEEDED and has_flow(queue) and not attempt.ending:
         return None  # The flow has only begun to wait.
     return EventFacts(EventState.UNKNOWN, attempt.final_outcome, attempt.attempt, attempt.error)
+
+
+def in_outbox(queue: str, event_id: str) -> EventFacts | None:
+    """Returns the facts of an event that is among its queue's oldest rows in an outbox, unless a later one of these
+    rows cancels it. An outbox that cannot be read is skipped."""
+    for source in relayed_sources():
+        if not source.used:
+            continue
+        with suppress(OutboxError), closing(source.open()) as database:
+            rows = [row for row in database.oldest(queue, MAX_OUTBOX_ROWS) if row.message.id == event_id]
+            if not rows or rows[-1].meta.cancel:
+                continue
+            due = rows[-1].meta.due - current().clock()
+            if due <= 0:
+                return EventFacts(EventState.READY)
+            event = InspectedEvent(EventState.DELAYED, rows[-1].message, due)
+            return EventFacts(event.state, due=due, found=event)
+    return None
 
 
 def recorded_drop(broker: Broker, queue: str, flow_id: str) -> EventFacts | None:
