@@ -55,5 +55,6 @@ def test_the_check_reports_a_running_and_a_missing_live_server(start: Callable[.
 def test_the_check_passes_for_an_application_without_live_events() -> None:
     assert check("--app", "json") == (
         0,
-        "POSTROOM LIVE OK - not used\nOK: live events: not used, as there is no setting live_secret [fine]\n",
+        "POSTROOM LIVE OK - not used\n"
+        "OK: live events: Live events are not used, because the setting live_secret is missing. [fine]\n",
     )

@@ -311,7 +311,7 @@ def test_a_mailer_that_waits_holds_up_no_other(site):
     site.wait_for(1)
     assert site.server.received[0].at - sent_at < 10, "the pause lasts 27 s"
     assert len(site.server.refused_logins) == 4
-    assert "its jobs for provider wait" in site.problems()
+    assert "Jobs for provider are waiting" in site.problems()
 
 
 @pytest.mark.slow

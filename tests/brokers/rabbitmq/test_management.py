@@ -170,7 +170,8 @@ def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_
         return command(node, tmp_path, "doctor", management=node.management_url).stdout
 
     eventually(lambda: "A policy sets message-ttl = 600000" in findings())
-    assert "warning  queue hidden.dead: it is declared differently: its x-somebody-elses is 1, not none" in findings()
+    difference = "warning  queue hidden.dead: The queue is declared differently. Its x-somebody-elses is 1, not none"
+    assert difference in findings()
     assert "queue hidden: it is declared differently" not in findings()
     node.clear_policy("hidden")
     channel.queue_delete("hidden")
@@ -203,7 +204,10 @@ def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker:
         node.clear_policy("ledger.16.4")
     assert "queue ledger.16.3: A policy sets delivery-limit = 5" in output
     assert "queue postroom.delay.03: A policy sets dead-letter-routing-key = elsewhere. Delayed jobs" in output
-    assert "exchange postroom: the policy 'postroom' applies to it: with an alternate-exchange" in output
+    assert (
+        "exchange postroom: The policy 'postroom' applies to this exchange. If it sets an alternate-exchange"
+        in output
+    )
     assert "queue ledger.dead: a policy" not in output
     if rabbit_version(node) >= (4, 3):
         assert "queue ledger.16.4: A policy sets delayed-retry-type = all" in output

@@ -332,10 +332,10 @@ def test_a_full_queue_that_holds_up_the_delays_of_others_is_reported(
 def test_check_and_doctor_name_a_policy_or_say_that_they_cannot_see_it(host: Host, tmp_path: Path) -> None:
     host.publish()
     host.restrict({"expires": 3_600_000}, "dead$")
-    api, named = host.node.management_url, "queue mails.dead: A policy sets expires = 3600000"
+    api, named = host.node.management_url, "queue mails.dead.* A policy sets expires = 3600000"
     for words in (["check"], ["check", "problems", "mails"], ["doctor"]):
         details = host.command(tmp_path, *words, management=api)[1].partition("\n")[2]
-        assert details.count(named) == 1, details
+        assert len(re.findall(named, details)) == 1, details
         assert "The policies are unknown" not in details
     status, output = host.command(tmp_path, "doctor")
     assert (status, "warning  policies: The policies are unknown" in output) == (0, True), output

@@ -137,7 +137,7 @@ def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
     assert "to fix it: postroom worker" in ill.out
     relay = shop.start("relay")
     try:
-        fine = "ok       outbox shop:connect: it is empty; 1 relay running\n"
+        fine = "ok       outbox shop:connect: The outbox is empty. 1 relay is running.\n"
         eventually(lambda: fine in shop.command("doctor").out, relay)
     finally:
         relay.terminate()

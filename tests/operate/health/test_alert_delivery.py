@@ -70,7 +70,7 @@ def test_the_status_and_body_of_a_response_decide_whether_an_alert_is_accepted(s
     assert headers["User-Agent"].startswith("Postroom/")
 
 
-@pytest.mark.parametrize(("suffix", "count", "last"), [("", 5, "q4:"), ("/slack", 40, " more\nType")])
+@pytest.mark.parametrize(("suffix", "count", "last"), [("", 5, "q4:"), ("/slack", 40, " more\nRun commands")])
 def test_discord_gets_a_short_message_without_mentions(suffix, count, last):
     error = "@everyone <@&1> [a](b) __init__ " + "\N{FIRE}" * 900
     alerts = [Alert(replace(DEAD, subject=f"q{n}", queue="a_b", error=error)) for n in range(count)]

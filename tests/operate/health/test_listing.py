@@ -85,6 +85,6 @@ def test_consumers_that_cannot_be_asked_are_one_problem_with_its_reason() -> Non
     (problem,) = ProblemFinder(broker).find_in_queues(list_queues(broker, ["jobs"], []))
     assert (problem.subject, problem.what, problem.level) == (
         ALL_CONSUMERS,
-        "RabbitMQ is low on memory",
+        "The workers cannot be asked for their status. Cause: RabbitMQ is low on memory.",
         Level.CRITICAL,
     )

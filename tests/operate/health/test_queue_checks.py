@@ -113,7 +113,7 @@ def hang():
         assert re.search(rf"warning  queue {invites}: Job {event} has been running for \d", project.ok("doctor"))
 
         consumer.terminate()
-        stopping = "is stopping, and no other serves it [stopping]"
+        stopping = "only worker is stopping. [stopping]"
         eventually(lambda: stopping in check(project, "worker").out, consumer)
         assert check(project, "consumers").status < 2
         eventually(lambda: "only worker is stopping" in project.ok("doctor"), consumer)
@@ -193,7 +193,7 @@ def test_a_flow_whose_code_has_changed_is_a_warning_before_it_is_a_dead_letter(l
     with local.start("worker") as worker:
         try:
             eventually(lambda: "FlowChanged" in worker.written()[1], worker)
-            warning = re.compile(r"warning +queue backfill: .* has changed .* a flow's steps")
+            warning = re.compile(r"warning +queue backfill: .* a deploy has .* changed .* a flow's steps")
             eventually(lambda: bool(warning.search(local.command("doctor").out)), worker)
             assert "[needs-newer-code]" in local.command("check", "queues", "backfill").out
         finally:

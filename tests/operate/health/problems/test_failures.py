@@ -1,5 +1,6 @@
 """Problems outlive their consumers and name their culprits, on the simulated machine."""
 
+import re
 import time
 
 import pytest
@@ -63,11 +64,9 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     time.sleep(20)
     description = problems(simulated)[CheckState.BACKLOG_BURST].what
     assert "which ended 20 seconds ago. 200 of the next 200 jobs are import_row" in description
-    assert description.endswith(
-        "; it runs 1 job at a time, as declared: raise concurrency= or processes= in assign_queue"
-    )
+    assert "runs 1 job at a time, as declared. Raise concurrency= or processes= in assign_queue." in description
     simulated.publish("plain", {})
-    assert "/s arrived" in problems(simulated)[CheckState.BACKLOG_BURST].what
+    assert re.search(r"about \S+ arrived", problems(simulated)[CheckState.BACKLOG_BURST].what)
 
 
 @pytest.mark.medium
@@ -169,8 +168,9 @@ def test_the_failures_of_one_key_only_warn_until_another_key_fails(simulated: Si
     deliver(simulated, queue, ["umbrella"] * 4, is_down=True)
     problem = problems(simulated, queue)[CheckState.FAILING]
     assert problem.level is Level.WARNING
-    assert problem.private.startswith("Tenant umbrella has only failing jobs.")
-    assert problem.what.startswith("One tenant has only failing jobs.")
+    noun = "key" if queue == "ordered" else "tenant"
+    assert problem.private.startswith(f"{noun.title()} umbrella has only failing jobs.")
+    assert problem.what.startswith(f"One {noun} has only failing jobs.")
     assert "umbrella" not in problem.sentence()
 
     for consumer in consumers:

@@ -153,7 +153,7 @@ def test_check_metrics_doctor_dashboard_and_alerts_show_the_same_problems(local:
         findings = [json.loads(line) for line in local.ok("doctor", "--json").splitlines()]
         doctor_texts = {finding["about"]: finding["what"] for finding in findings if finding["level"] != "ok"}
         assert set(doctor_texts) == {f"queue {queue}" for queue, _ in expected_texts}
-        page = first_page(local)
+        page = first_page(local).replace("</strong>", "")  # It ends a problem's headline.
         assert "No problems" not in page
         for (queue, _), words in expected_texts.items():
             assert words in page
@@ -189,7 +189,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
         assert f"CONSUMERS {level} - refund: " in check(project, "consumers").out
         findings = [json.loads(line) for line in project.command("doctor", "--json").out.splitlines()]
         assert [finding["level"] for finding in findings if description in finding["what"]] == [in_doctor]
-        eventually(lambda: description in first_page(project), consumer)
+        eventually(lambda: description in first_page(project).replace("</strong>", ""), consumer)
         page = first_page(project)
         assert "no workers" in page.partition('id="queue-refund"')[2].partition("</tr>")[0]
         eventually(lambda: ("refund", "no-consumers") in webhook.problems, consumer)

@@ -12,6 +12,7 @@ from checks.clients import dashboard_site, get_html, root, staff
 from checks.sample_jobs import orders
 from django import urls
 from django.contrib.auth.models import User
+from django.contrib.auth.views import LoginView
 from django.core.mail import send_mail
 from django.test import Client
 from django.utils.html import escape
@@ -54,6 +55,16 @@ def get_dead_letters_page(client: Client) -> str:
     """The page about dead letters, when they are read."""
     eventually(lambda: "are read so far" not in get_html(client, "/queues/dead/"))
     return get_html(client, "/queues/dead/")
+
+
+def test_a_superuser_without_is_staff_signs_in_at_the_projects_login(client: Client, settings: Any) -> None:
+    User.objects.create_user("root", password="secret", is_superuser=True)
+    login = urls.path("sign-in/", LoginView.as_view())
+    settings.ROOT_URLCONF = (*import_module(settings.ROOT_URLCONF).urlpatterns, login)
+    settings.LOGIN_URL = "/sign-in/"
+    login_url = client.get("/queues/").headers["Location"]
+    response = client.post(login_url, {"username": "root", "password": "secret"}, follow=True)
+    assert (response.redirect_chain, response.status_code) == ([("/queues/", 302)], 200)
 
 
 def test_only_staff_sees_the_pages(client: Client, settings: Any) -> None:
