@@ -61,7 +61,7 @@ def _find_in_queue(queue: str, flow_rows: FlowRows) -> Iterator[Problem]:
     description = (
         f"{count_with_verb(overdue_count, 'flow')} waiting too long for {safe(_describe_wait(worst_kind))}."
         f" The longest wait is {describe_duration(longest_wait)},"
-        f" and it usually takes at most {describe_duration(usual_waits[worst_kind])}."
+        f" and it usually takes at most {describe_duration(usual_waits[worst_kind] or 0)}."
     )
     if len(rows) == MAX_READ:
         description = f"At least {description}"
