@@ -38,7 +38,7 @@ def main() -> None:
         here.start(*command, "worker", "--app", APP, POSTROOM_RELEASE="v2.15.0")
         here.start("-c", f"import {APP} as shop; shop.sell()")
         time.sleep(30 * args.minutes)
-        here.start(*command, "pause", "send_sms", "--reason", "the provider is down", "--app", APP)
+        here.start(*command, "pause", "print_label", "--reason", "the printer is jammed", "--app", APP)
         time.sleep(30 * args.minutes)
         here.start(*command, "dashboard", "--listen", str(port), "--app", APP)
         assert until(lambda: "token=" in here.log(), TIMEOUT), here.log()[-4000:]
