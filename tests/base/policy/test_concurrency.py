@@ -2,12 +2,12 @@
 
 import heapq
 import statistics
-from random import Random
 
 import pytest
 
 from postroom.base.policy.concurrency import ConcurrencyLimit
 from postroom.base.policy.report import Bottleneck
+from tests.scatter import SCATTER, scattered
 
 
 class Backlog:
@@ -163,22 +163,6 @@ def test_a_new_queue_that_has_needed_more_slots_doubles_after_its_first_round():
         rule.tick(second, second, 8)
     rule.ended(10, 8, 9, succeeded=True)
     assert rule.limit == 18
-
-
-SCATTER = {
-    "log-normal": lambda random: min(8, random.lognormvariate(0, 1)),
-    "exponential": lambda random: random.expovariate(1),
-    "half are slow": lambda random: random.choice([0.1, 2]),
-    "a fifth is slow": lambda random: random.choice([0.2, 0.2, 0.2, 0.2, 4]),
-}
-
-
-def scattered(kind, seed, jobs):
-    """Returns durations whose mean is one second."""
-    random = Random(seed)
-    durations = [SCATTER[kind](random) for _ in range(jobs)]
-    mean = statistics.fmean(durations)
-    return [seconds / mean for seconds in durations]
 
 
 def starts(durations, capacity=64):

@@ -16,7 +16,7 @@ from postroom.base.wire import headers as h
 from testbed.simulator import programs
 from testbed.simulator.database import SimulatedDatabase
 from tests import long_runs
-from tests.base.policy.test_concurrency import scattered
+from tests.scatter import scattered
 
 APP = "tests.apps.sized"
 
