@@ -210,3 +210,10 @@ def test_a_flow_that_returns_nothing_shows_no_result(root, postroom):
     for path in ("/queues/queue/echo/flow/", "/queues/event/echo/"):
         assert 'id="result"' in get_html(root, f"{path}?id={ids[0]}")
         assert 'id="result"' not in get_html(root, f"{path}?id={ids[None]}")
+
+
+@pytest.mark.parametrize(("what", "count"), [("The queue is paused.", 1), ("It was paused 8 minutes ago.", 0)])
+def test_the_age_of_a_problem_is_not_given_twice(root, monkeypatch, what, count):
+    problem = make_problem("orders", CheckState.PAUSED, what)
+    set_problems(monkeypatch, msgspec.structs.replace(problem, since=time.time() - 460))
+    assert get_html(root, "/queues/").count("Began <time") == count
