@@ -225,7 +225,7 @@ def test_missing_tables_and_a_missing_relay_are_reported(database: Database, tmp
     tables = "postroom_inbox, postroom_outbox, postroom_relay, postroom_results"
     assert f"(postroom.W002) Database 'default' has no {tables}: " in before_migration
     assert len(relay_warnings) == 2
-    pattern = r"1 job waits in the outbox of 'default', the oldest for \d+ s, and"
+    pattern = r"1 job waits in the outbox of 'default', the oldest for \d+ (seconds|minutes?), and"
     assert all(re.match(pattern, warning) for warning in relay_warnings)
     assert all("W002" not in warning for warning in relay_warnings)
     assert ("W004" in stderr) == (database.kind == "sqlite")

@@ -163,7 +163,7 @@ def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str
     shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **BROKER_DOWN)
     manage = str(PROJECT / "manage.py")
     assert "outbox default: 3 jobs are waiting" in (doctor := shop.python(manage, "postroom", "doctor").stdout)
-    assert "to fix it: manage.py postroom worker, which empties the outbox" in doctor
+    assert "next step: manage.py postroom worker, which empties the outbox" in doctor
     assert "relay" not in doctor
     checked = shop.python(manage, "postroom", "check", "outbox").stdout
     assert "OK: invites: 3 jobs are waiting in the outbox of default" in checked

@@ -145,7 +145,7 @@ def test_commands_are_named_as_they_are_typed_here(migrated: Site) -> None:
     assert "to resume: manage.py postroom resume invites" in migrated.manage("postroom", "pause", "invites")
     checked = migrated.python(manage, "postroom", "check", "consumers", "invites")
     assert "next: manage.py postroom resume invites" in checked.stdout
-    assert "to fix it: manage.py postroom resume invites" in migrated.python(manage, "postroom", "doctor").stdout
+    assert "next step: manage.py postroom resume invites" in migrated.python(manage, "postroom", "doctor").stdout
     assert "Somebody paused the queue" in migrated.manage("postroom", "help", "paused")
 
 

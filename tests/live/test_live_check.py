@@ -38,7 +38,7 @@ def test_the_check_reports_a_running_and_a_missing_live_server(start: Callable[.
     (nowhere,) = free_ports(1)
     status, text = check(server.port, f"localhost:{nowhere}")
     assert status == 2
-    assert f"live server localhost:{nowhere}: No live server answers" in text
+    assert f"live server localhost:{nowhere}: No live server (postroom live) answers" in text
     assert "[no-live-server]; next: postroom live" in text
     deaf = HTTPServer(("127.0.0.1", 0), WithoutBroker)
     threading.Thread(target=deaf.serve_forever, daemon=True).start()
@@ -48,7 +48,7 @@ def test_the_check_reports_a_running_and_a_missing_live_server(start: Callable[.
         deaf.shutdown()
         deaf.server_close()
     assert status == 2
-    assert "lost its connection to the broker. It is trying to reconnect. [no-broker]" in text
+    assert "lost its connection to the broker. Open pages do not update until it reconnects. [no-broker]" in text
     assert "which live server? give a port" in check("nonsense")[1]
 
 

@@ -126,8 +126,8 @@ class TypedStream(Generic[T]):
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             if not self._has_warned:
                 log.warning(
-                    "%s has entries that this version of Postroom cannot read, so it skips them. If a newer version "
-                    "wrote them, upgrade this process too. Reason: %s",
+                    "the broker's internal log %s has entries that this version of Postroom cannot read, so it skips "
+                    "them. If a newer version wrote them, upgrade this process too. Reason: %s",
                     self.name,
                     error,
                 )

@@ -141,7 +141,7 @@ class Beat(Extension):
     def check(self, queue: str) -> None:
         if queue == celery_queue(self._app.conf.task_default_queue):
             for finding in self._findings:
-                log.warning("%s: %s. To fix it: %s", finding.about, finding.what, finding.remedy)
+                log.warning("%s: %s. Next step: %s", finding.about, finding.what, finding.remedy)
 
     def schedules(self) -> list[PlannedSchedule]:
         """Returns the entries whose schedule is invalid. Those that Postroom runs are listed with their queues."""

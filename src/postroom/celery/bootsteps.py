@@ -19,7 +19,11 @@ def create(app: Celery, parent: object, options: dict[str, Any]) -> list[object]
             try:
                 steps.append(step(parent, **options))
             except Exception:
-                log.exception("the bootstep %s cannot be created, so tasks run without it", step.name)
+                log.exception(
+                    "the bootstep %s cannot be created, so tasks run without it. Fix the error below, then restart "
+                    "the worker",
+                    step.name,
+                )
     return steps
 
 

@@ -57,7 +57,7 @@ class Doctor(Extension):
         harmless = [use for use in uses if use.group.support is Support.WITHOUT_EFFECT]
         harmful = [use for use in uses if use not in harmless]
         for finding in (*problems, *_group_by_reason(harmful)):
-            log.warning("%s: %s. To fix it: %s", finding.about, finding.what, finding.remedy)
+            log.warning("%s: %s. Next step: %s", finding.about, finding.what, finding.remedy)
         if harmless:
             log.warning(
                 "%s: these have no effect under Postroom: %s. Run postroom doctor to see why",

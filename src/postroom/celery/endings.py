@@ -56,7 +56,7 @@ def record(app: Celery, ending: Ending, sender: object) -> None:
         return
     if not ending.is_by_caller and time.time() > (h.moment(message.headers, h.DIED) or 0.0) + RECORD_TIMEOUT:
         log.error(
-            "%s %s has ended, but its state could not be stored for a day, so Postroom has stopped trying. Its "
+            "task %s %s has ended, but its state could not be stored for a day, so Postroom has stopped trying. Its "
             "AsyncResult will never be ready. Check Celery's result backend",
             ending.queue,
             message.id,

@@ -38,4 +38,4 @@ def _line(finding: Finding) -> str:
     if sys.stdout.isatty():
         level = f"\x1b[{COLOURS[finding.level]}m{level}\x1b[0m"
     line = f"{level} {safe(finding.about)}: {safe_record(finding.what)}"
-    return f"{line}\n         to fix it: {safe_record(typed(finding.remedy))}" if finding.remedy else line
+    return f"{line}\n         next step: {safe_record(typed(finding.remedy))}" if finding.remedy else line

@@ -8,6 +8,7 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Warning
 from django.db import connections, router
 
+from postroom.base.formatting import describe_duration
 from postroom.base.policy.checks import is_unrelayed
 from postroom.extend import OutboxSource
 from postroom.operate.events.outbox import read_outbox
@@ -66,7 +67,7 @@ def _check_relay(alias: str) -> Iterator[CheckMessage]:
         waiting = sum(backlog.depth for backlog in outbox.waiting.values())
         yield Warning(
             f"{waiting:,} {'job waits' if waiting == 1 else 'jobs wait'} in the outbox of {alias!r}, the oldest "
-            f"for {outbox.age():,.0f} s, and no relay runs.",
+            f"for {describe_duration(outbox.age())}, and no relay runs.",
             hint="Run `manage.py postroom worker`: it forwards the jobs that exited processes left behind.",
             id="postroom.W003",
         )

@@ -44,7 +44,9 @@ async def beat(broker: Broker, port: int | None) -> None:
             await asyncio.wrap_future(in_background(append))  # a shutdown does not wait for it
         except PostroomError as error:
             if not failed:
-                log.warning("cannot record that this live server runs, so it may be reported as down: %s", error)
+                log.warning(
+                    "postroom live cannot record that it runs, so health checks may report it as down: %s", error
+                )
             failed = True
         else:
             failed = False

@@ -43,7 +43,7 @@ async def report(users: Callable[[], Iterable[str]]) -> None:
                 await aqueue_json_publish(QUEUE, {"server": server, "came": came, "left": left})
             except PostroomError as error:  # the next look finds the same changes
                 log.warning(
-                    "the live server cannot publish who is online, so that list may be out of date. Postroom keeps "
+                    "postroom live cannot publish who is online, so that list may be out of date. Postroom keeps "
                     "trying. Reason: %s",
                     error,
                 )

@@ -71,8 +71,8 @@ class TokenRevocations:
                     offset = entries[-1].offset
         except TimeoutError:
             log.warning(
-                "the live server could not read all revocations of the last hour in time. To be safe, it treats all "
-                "existing tokens as expired, so every client needs a new token"
+                "postroom live could not read in time which tokens were revoked in the last hour. To be safe, it "
+                "treats all existing tokens as expired, so every client needs a new token"
             )
             self._renewed_before = time.time()
         except BrokerError:
@@ -88,7 +88,7 @@ class TokenRevocations:
                 self._add(await reader.read())
             except StreamChanged as error:
                 log.warning(
-                    "%s, so revocations may be missing. To be safe, the live server treats all existing tokens as "
+                    "%s, so revoked tokens may be unknown. To be safe, postroom live treats all existing tokens as "
                     "expired, so every client needs a new token",
                     error,
                 )

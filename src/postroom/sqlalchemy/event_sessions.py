@@ -100,7 +100,10 @@ def _end_or_warn(end: Callable[[], None]) -> None:
         end()
     except SQLAlchemyError as error:
         # The transaction is gone in any case, and the event must not run again because of this.
-        log.warning("a session that a job has left open could not be ended: %s", error)
+        log.warning(
+            "a database session that a job has left open could not be ended. The job does not run again for this: %s",
+            error,
+        )
 
 
 def note_transaction(transaction: SessionTransaction) -> None:

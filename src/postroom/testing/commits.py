@@ -99,7 +99,10 @@ class Commits:
         """Logs the events that wait for the commit of a session, which the test may not know that they joined."""
         if (held := imported("postroom.sqlalchemy.held_operations")) is not None:
             for name in held.names():
-                log.warning("drain() leaves out %s, because the session that it has joined has not committed", name)
+                log.warning(
+                    "drain() leaves out %s, because the session that it has joined has not committed. Commit first",
+                    name,
+                )
 
     def end(self) -> None:
         self._at_end.close()

@@ -80,7 +80,7 @@ def test_a_corrected_value_mends_a_flow_that_is_being_retried(postroom, caplog):
     shop.notify({"amount": "1"})
     postroom.drain()
     assert (shop.values, shop.state) == ([PAYMENT, Payment(Decimal(1))], "done")
-    assert caplog.text.count("It is skipped") == 1
+    assert caplog.text.count("The flow skips this notification") == 1
 
 
 @pytest.mark.parametrize("correction", ["value", "type"])

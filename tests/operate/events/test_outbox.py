@@ -134,7 +134,7 @@ def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
     assert ill.status == 1
     expected_text = r"problem  outbox shop:connect: No relay is running.* 2 jobs are waiting.* for \d\d seconds"
     assert re.search(expected_text, ill.out)
-    assert "to fix it: postroom worker" in ill.out
+    assert "next step: postroom worker" in ill.out
     relay = shop.start("relay")
     try:
         fine = "ok       outbox shop:connect: The outbox is empty. 1 relay is running.\n"
@@ -143,7 +143,7 @@ def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
         relay.terminate()
         relay.communicate(timeout=TIMEOUT)
     shop.file.unlink()
-    assert "to fix it: postroom relay --create-tables" in shop.command("doctor").out
+    assert "next step: postroom relay --create-tables" in shop.command("doctor").out
 
 
 @pytest.mark.medium

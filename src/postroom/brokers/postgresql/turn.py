@@ -476,8 +476,8 @@ class PostgreSQLTurn:
             for seq in locked:
                 log.warning(
                     "%s: another transaction has locked the row of a finished job (postroom.events, seq %d). The "
-                    "worker records the job's outcome when that transaction ends. If this lasts, look for it in "
-                    "pg_stat_activity",
+                    "worker records the job's outcome when that transaction ends. If this lasts, look for the "
+                    "transaction in pg_stat_activity",
                     queue_of(self._settled[seq].lane),
                     seq,
                 )

@@ -105,22 +105,22 @@ class Republisher:
             return False
         if subscription.is_near_limit(delivery):
             text = (
-                "%s %s stays with this worker, because RabbitMQ's delivery limit may delete the job if it returns "
-                "to its queue again. It cannot be stored for a retry or as a dead letter: %s"
+                "job %s %s stays with this worker, because RabbitMQ's delivery limit may delete the job if it "
+                "returns to its queue again. It cannot be stored for a retry or as a dead letter: %s"
             )
             log.error(text, delivery.queue, delivery.message.id, why)
             return False
         if subscription.form is not None:
             text = (
-                "%s %s returns to its queue in %g s and will run again, because it cannot be stored for a retry or "
-                "as a dead letter: %s"
+                "job %s %s returns to its queue in %g s and will run again, because it cannot be stored for a retry "
+                "or as a dead letter: %s"
             )
             log.error(text, delivery.queue, delivery.message.id, GIVE_BACK_DELAY, why)
             asyncio.get_running_loop().call_later(GIVE_BACK_DELAY, subscription.give_back, [delivery])
             return False
         text = (
-            "%s %s is now a dead letter, without its latest error, because no updated copy of it can be stored in "
-            "RabbitMQ: %s"
+            "job %s %s is now a dead letter, without its latest error, because no updated copy of it can be stored "
+            "in RabbitMQ: %s"
         )
         log.error(text, delivery.queue, delivery.message.id, why)
         subscription.reject(delivery.tag)

@@ -140,7 +140,8 @@ class RabbitMQStreamReader:
                 if str(error) != logged_error:
                     logged_error = str(error)
                     log.warning(
-                        "the stream %s cannot be read: %s. Postroom keeps trying again until it succeeds",
+                        "the stream %s cannot be read, so the notices in it (such as live events or revoked tasks) "
+                        "reach this process late: %s. Postroom keeps trying. If this lasts, check RabbitMQ",
                         self._stream,
                         logged_error,
                     )

@@ -54,7 +54,7 @@ class SuspectNotes:
         except (BrokerError, SettingsError, TimeoutError) as error:
             why = str(error) or "RabbitMQ does not answer"
             log.warning(
-                "%s %s may have caused an earlier crash, and its new start cannot be recorded in RabbitMQ. If it "
+                "job %s %s may have caused an earlier crash, and its new start cannot be recorded in RabbitMQ. If it "
                 "crashes this worker, that crash may not count towards max_crashes. Reason: %s",
                 delivery.queue,
                 delivery.message.id,

@@ -122,8 +122,8 @@ def _select_default_queues(declared: Declared, selection: QueueSelection) -> lis
     """Returns all queues or the shared ones, and warns about queues without a handler."""
     if declared.without_worker:
         log.warning(
-            "this worker does not run %s, because it found no job or worker class for that. Postroom looks for them "
-            "%s",
+            "this worker does not run %s, because it found no job or worker class of that name. Postroom looks for "
+            "them %s",
             abbreviate_names(declared.without_worker),
             HANDLER_LOCATIONS,
         )

@@ -155,7 +155,8 @@ def end_part(
     report.scoreboard.mark_all([item.place for item, _, _ in unfinished], SENT)
     if not unfinished:
         log.error(
-            "a batch of %s raised an error after all its jobs were done, so none of them is retried",
+            "a batch of %s raised an error after all its jobs were done, so none of them is retried. Fix the error "
+            "below",
             report.runner.name,
             exc_info=error,
         )

@@ -113,7 +113,8 @@ class Housekeeping:
         try:
             thread.start()
         except RuntimeError as error:  # the process may have no more threads
-            log.warning("background maintenance (%s) cannot start, and is tried again later: %s", name, error)
+            text = "background maintenance (%s) cannot start, which affects no job, and is tried again later: %s"
+            log.warning(text, name, error)
 
     def _try(self, name: str, work: Callable[[], None]) -> None:
         """Calls ``work``. Only the first of its consecutive failures is logged."""

@@ -323,6 +323,7 @@ class HistoryRecorder:
             if time.monotonic() >= self._warn_at:
                 self._warn_at = time.monotonic() + WARNING_INTERVAL
                 trace = None if isinstance(error, PostroomError) else error
-                log.warning("the history cannot be written, which affects no job: %s", error, exc_info=trace)
+                text = "the history cannot be written, which affects no job, but searches may miss attempts: %s"
+                log.warning(text, error, exc_info=trace)
             return False
         return True

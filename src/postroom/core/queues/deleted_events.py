@@ -89,8 +89,8 @@ def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool
         reports = [] if running else broker.reports({queue: 0}, ANSWER_TIMEOUT)
     except PostroomError as error:
         log.warning(
-            "%s %s may have been cancelled, but the broker could not confirm that, so its status may not say so. "
-            "Reason: %s",
+            "job %s %s may have been cancelled, but the broker could not confirm that, so its status may be out of "
+            "date. Reason: %s",
             queue,
             event_id,
             error,
@@ -109,7 +109,13 @@ def report_cancelled(
     try:
         _record(broker, queue, events, reason)
     except PostroomError as error:
-        log.warning("the history could not record that %s %s was cancelled: %s", queue, events[0].id, error)
+        log.warning(
+            "job %s %s is cancelled, but searches and its status may not say so, because the history cannot be "
+            "written. You need not cancel it again. Reason: %s",
+            queue,
+            events[0].id,
+            error,
+        )
     interests = Interest.ALL, Interest.UNSEEN
     for extension in current().extensions.interested(queue, interests, extension_names(queue)):
         try:
@@ -117,7 +123,7 @@ def report_cancelled(
                 extension.on_ended(Ending(broker, queue, event, cause, reason))
         except Exception:
             log.exception(
-                "%s %s is cancelled, but a flow or caller that waits for its result was not told, and may keep "
+                "job %s %s is cancelled, but a flow or caller that waits for its result was not told, and may keep "
                 "waiting",
                 queue,
                 event.id,

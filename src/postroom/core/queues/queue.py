@@ -506,8 +506,8 @@ class Queue(Route[P]):
         import logging
 
         logging.getLogger("postroom").warning(
-            "%s has unique_by, so %s counts each unique key separately, and not the whole queue. If you want that, "
-            "give limit_by the same key. Otherwise write total_limit or total_rate",
+            "%s has unique_by, so %s counts each unique key separately, and not the whole queue. To limit the whole "
+            "queue, write total_limit or total_rate. To keep a limit per key, set limit_by to the value of unique_by",
             self.name,
             " with ".join(given),
         )

@@ -243,7 +243,7 @@ class BackgroundRelay:
                 database.close()
             if isinstance(error, MissingTables):
                 # They existed when it was written. They were deleted, or this connection sees another schema.
-                log.warning("the committed jobs for %s stay in the outbox: %s", queue, error)
+                log.warning("the committed jobs for %s stay in the outbox, and cannot run yet: %s", queue, error)
                 self._attempts.forget(outbox_queue)
                 return False
             self._attempts.failed(outbox_queue, error)

@@ -91,7 +91,7 @@ def _cancel(rows: list[OutboxRow]) -> None:
                 broker(), row.queue, row.message.id, running=row.meta.running, requested_at=row.message.published
             )
         except Unsupported as error:  # a retry cannot help, and would block the later rows
-            log.error("%s: %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
+            log.error("%s: job %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
 
 
 def _due(row: OutboxRow) -> float:

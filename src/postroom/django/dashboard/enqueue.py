@@ -54,7 +54,9 @@ def _find_offered(user: Any, queue: str) -> dict[str, Signature]:
     try:
         return find_signatures(queue)
     except Exception as error:  # noqa: BLE001 - An import may raise anything, and the other pages are needed most then.
-        log.warning("dashboard: the jobs of %s cannot be imported: %r", safe(queue), error)
+        log.warning(
+            "dashboard: the jobs of %s cannot be imported, so you cannot enqueue them here: %r", safe(queue), error
+        )
         return {}
 
 

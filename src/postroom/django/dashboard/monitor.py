@@ -203,7 +203,7 @@ def _load_handlers() -> Problem | None:
     try:
         extend.current().registry.import_handlers()
     except Exception as error:
-        log.exception("the jobs cannot be imported")
+        log.exception("the jobs cannot be imported, so no worker can start. Fix the error below")
         description = with_cause(
             "No worker can start. The jobs' code cannot be imported.", describe_import_error(error)
         )

@@ -130,7 +130,7 @@ def check_known(name: str, signature: inspect.Signature, event: Message, clock: 
     import logging  # --help does without
 
     log = logging.getLogger("postroom")
-    text = "%s %s runs without the argument %.200s, for which it has no parameter%s"
+    text = "job %s %s runs without the argument %.200s, for which it has no parameter%s"
     log.warning(text, name, event.id, unknown, hint)
 
 

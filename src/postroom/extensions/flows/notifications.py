@@ -72,7 +72,9 @@ class Notifications:
             for problem in problems.values():
                 import logging  # A command's --help imports this module.
 
-                logging.getLogger("postroom").warning("%s. It is skipped, because a later one fits", problem)
+                logging.getLogger("postroom").warning(
+                    "%s. The flow skips this notification, and uses a later one that fits", problem
+                )
             return row.item, list(problems)
         # A flow does not retry WrongPayload, and here a retry finds a correction that has arrived meanwhile.
         raise PostroomError(

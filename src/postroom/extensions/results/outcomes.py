@@ -159,8 +159,8 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
             )
     except PostroomError as error:
         log.warning(
-            "%s %s has ended without a result, and that cannot be recorded. A caller that waits for its result may "
-            "time out. Reason: %s",
+            "job %s %s has ended without a result, and its end cannot be recorded. A caller that waits for its "
+            "result may time out. Reason: %s",
             ending.queue,
             ending.message.id,
             error,
@@ -204,7 +204,7 @@ def _store_result(assignment: Assignment, attempt: Attempt, result: Any) -> None
     value = result_type.store(result, max(MAX_REPLY_BYTES, queue.max_bytes))
     source = write_note(value, result)
     if value.problem:
-        log.error("%s %s is done, but %s", queue.name, event.id, source)
+        log.error("job %s %s is done, but %s", queue.name, event.id, source)
     rows = retrying_outcomes(queue.name, event.epoch)
     is_first = rows.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)
     if attempt.output is None and (event.is_repeated or not is_first):

@@ -88,7 +88,8 @@ def record_change(
         in_background(lambda: _store(broker, entry)).result(TIMEOUT)
     except Exception as error:  # noqa: BLE001 - the change is made, whatever happens here
         cause = str(error) or f"the broker did not answer within {TIMEOUT:g} s"
-        log.warning("%s has %s, but the audit log could not record it: %s", entry.who, entry.what, cause)
+        text = "%s has %s, but the audit log could not record it. The change itself was made: %s"
+        log.warning(text, entry.who, entry.what, cause)
 
 
 def audit_entries(broker: Broker, limit: int, queue: str = "", before: float = _FAR_FUTURE) -> list[AuditEntry]:

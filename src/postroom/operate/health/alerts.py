@@ -113,7 +113,9 @@ class AlertSender:
             try:
                 self._run_round()
             except Exception:  # it must not end the alerts
-                log.exception("alerts: the check for problems has failed")
+                log.exception(
+                    "alerts: the check for problems has failed, so alerts may be late. It is retried"
+                )
             if self._claims_leadership and not was_leader:
                 pause = ELECTION_DELAY
             else:
@@ -151,7 +153,10 @@ class AlertSender:
             self._stream_failures += 1
             self._stream_error = first_line(str(error))
             if self._stream_failures == 1:
-                log.warning("the workers cannot agree who sends alerts, so some may come twice: %s", error)
+                log.warning(
+                    "the workers cannot agree who sends alerts, so some may come twice. Postroom keeps trying: %s",
+                    error,
+                )
             if self._may_send_alone() and not has_reported:
                 self._report(findings or self._checker.check())
         else:
@@ -226,7 +231,10 @@ class AlertSender:
         self._consumer_count = findings.consumers or self._consumer_count
         problems = [problem for problem in findings.problems if problem.state is not CheckState.UNDELIVERED_ALERT]
         if self._stream_failures and not any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
-            description = with_cause(f"The broker's stream {ALERTS_STREAM} cannot be used.", self._stream_error)
+            description = with_cause(
+                f"The broker's record of alerts ({ALERTS_STREAM}) cannot be used. Alerts may repeat.",
+, self._stream_error
+            )
             problems.append(
                 Problem(
                     level=Level.CRITICAL,

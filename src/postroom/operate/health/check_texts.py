@@ -211,6 +211,6 @@ def describe_other_project(report: ConsumerReport) -> str:
     if len(report.project) > MAX_PACKAGES_SHOWN:
         packages += " …"
     return (
-        "Another project's workers use this queue too. Each project receives some of the other's jobs."
-        f" The {report.consumer} runs the code {packages}."
+        "Another project's workers use this queue too. Each project receives some of the other's jobs, which may"
+        f" then fail. One project has the Python packages {packages}, and runs the {report.consumer}."
     )

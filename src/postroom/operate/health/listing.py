@@ -220,7 +220,9 @@ def add_flow_counts(broker: Broker, listing: QueueListing) -> QueueListing:
         import logging  # Imported late, so that --help starts faster.
 
         log = logging.getLogger("postroom.management")
-        log.warning("the flows that wait are not counted: %s", first_line(str(error)))
+        log.warning(
+            "the flows that wait are not counted in these figures, which affects no flow: %s", first_line(str(error))
+        )
         for state in listing.queues:
             state.sleeping_flows = None
         return listing

@@ -86,7 +86,9 @@ def check_live_servers(addresses: list[tuple[str, int]]) -> CheckResult:
             response = connection.getresponse()
             client_count = int(json.loads(response.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
-            description = with_cause("No live server answers at this address.", str(error) or type(error).__name__)
+            description = with_cause(
+                "No live server (postroom live) answers at this address.", str(error) or type(error).__name__
+            )
             result.statuses.append(
                 Problem(
                     level=Level.CRITICAL,
@@ -100,7 +102,9 @@ def check_live_servers(addresses: list[tuple[str, int]]) -> CheckResult:
         finally:
             connection.close()
         if response.status == http.HTTPStatus.SERVICE_UNAVAILABLE:
-            description = "The live server has lost its connection to the broker. It is trying to reconnect."
+            description = (
+                "The live server has lost its connection to the broker. Open pages do not update until it reconnects."
+            )
             result.statuses.append(
                 Problem(
                     level=Level.CRITICAL,

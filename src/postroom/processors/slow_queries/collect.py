@@ -85,7 +85,9 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
         with self._lock:
             lost, self._lost = self._lost, 0
         if lost:
-            log.warning("%d slow queries are not shown: there were too many at the same time", lost)
+            log.warning(
+                "%d slow queries are not shown: there were too many at the same time. No action is needed", lost
+            )
         waiting = [self._waiting.popleft() for _ in range(len(self._waiting))]
         reports = [buffered.report() for buffered in waiting]
         return [reports[start : start + MAX_PER_EVENT] for start in range(0, len(reports), MAX_PER_EVENT)]

@@ -55,6 +55,6 @@ def _forward_queue(broker: Broker, name: str, target: str) -> Generator[None, No
     if unserved_queues(broker, {name}):
         log.warning(
             "calls wait in the queue %r, which their task no longer uses, and cannot be forwarded now to its new "
-            "queue. If that lasts, restore queue_per_task and the task's options until they have run",
+            "queue. If this lasts, restore queue_per_task and the task's options until the calls have run",
             name,
         )

@@ -233,7 +233,7 @@ def test_an_outbox_that_nobody_relays_gets_a_warning() -> None:
     row("visits", 3600)
     check_messages = check("--database", "default")
     assert (
-        "(postroom.W003) 2 jobs wait in the outbox of 'default', the oldest for 3,600 s, and no relay runs."
+        "(postroom.W003) 2 jobs wait in the outbox of 'default', the oldest for 1 hour, and no relay runs."
         in check_messages
     )
     relay(age=10)

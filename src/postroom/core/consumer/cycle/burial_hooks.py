@@ -82,8 +82,8 @@ class BurialHooks:
             return
         if self._waiting_count >= MAX_WAITING:
             log.error(
-                "%s is a dead letter, but on_buried is not called for it, because %d other jobs are already waiting "
-                "for that function. Check why it is slow",
+                "job %s is a dead letter, but on_buried is not called for it, because %d other jobs are already "
+                "waiting for that function. Check why on_buried is slow",
                 describe_event(event),
                 self._waiting_count,
             )

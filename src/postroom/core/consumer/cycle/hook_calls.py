@@ -67,8 +67,8 @@ class HookCalls:
         if not notify_task.done():
             reason = ABOUT_TO_EXIT if self._exit_notice.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
             log.warning(
-                "%s becomes a dead letter before on_buried is done, because %s. If the worker exits first, that "
-                "function does not finish",
+                "job %s becomes a dead letter before on_buried is done, because %s. If the worker exits first, "
+                "on_buried does not finish",
                 describe_event(delivery),
                 reason,
             )

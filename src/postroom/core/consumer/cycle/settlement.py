@@ -269,7 +269,7 @@ class Settlement:
         error = cause.describe()
         reason = CUT_OFF if is_cut_off else error
         self.record_interruption([event], reason, seconds)
-        log.warning("%s was interrupted: %s. The job will run again", describe_event(event.delivery), error)
+        log.warning("job %s was interrupted: %s. The job will run again", describe_event(event.delivery), error)
         self._outcomes.count_failure(event.delivery, f"a crash: {error}")
         message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: error}
 
@@ -440,7 +440,7 @@ class Settlement:
             is_stored = await self._store(delivery, self._with_due_time(event, verdict))
         except Exception as error:
             log.exception(
-                "%s cannot be put back in the broker, so it becomes a dead letter without its headers. Fix the "
+                "job %s cannot be put back in the broker, so it becomes a dead letter without its headers. Fix the "
                 "error below, then requeue the job",
                 describe_event(delivery),
             )
@@ -456,8 +456,8 @@ class Settlement:
                 is_stored = await self._store(delivery, verdict)
             except Exception:
                 log.exception(
-                    "%s cannot be stored as a dead letter either, so it returns to its queue in %g s and will run "
-                    "again",
+                    "job %s cannot be stored as a dead letter either, so it returns to its queue in %g s and will "
+                    "run again",
                     describe_event(delivery),
                     GIVE_BACK_DELAY,
                 )
@@ -504,8 +504,8 @@ class Settlement:
         retry, and so occupies no part of its queue's prefetch."""
         postponement = policy.postpone_burial(verdict, self.moment().now)
         text = (
-            "%s has failed permanently, but is not a dead letter yet, because its flow or its result cannot be "
-            "updated. The next try is in %s. Reason: %s"
+            "job %s has failed permanently, but is not a dead letter yet, because its flow or its result cannot be "
+            "updated. Postroom tries that update again in %s. Reason: %s"
         )
         log.error(text, describe_event(event.delivery), format_run_time(postponement.delay), problem)
         self._outcomes.count_failure(event.delivery, "a burial that cannot be recorded")

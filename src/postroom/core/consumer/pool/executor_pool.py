@@ -362,7 +362,7 @@ class ExecutorPool:
     def _run_again(self, executor: ExecutorProcess, failure: Failed, reason: str) -> None:
         events = executor.workload.take(failure.places)
         for event in events:
-            text = "%s runs again, and no attempt is counted, because %s: %s"
+            text = "job %s runs again, and no attempt is counted, because %s: %s"
             log.warning(text, event_name(event.delivery), reason, failure.error)
         self._settlement.record_interruption(events, reason, failure.seconds)
         for queue in self._settlement.wait_again(events):

@@ -187,8 +187,8 @@ class TimeLimits:
         if spared_events and executor.stacks.probe() < MAX_SILENT_CHECKS:
             for slot in new_slots:
                 text = (
-                    "%s is over its hard limit, and has not stopped. Postroom will kill its process %d once these "
-                    "other jobs in it have ended: %s"
+                    "job %s is over its hard limit, and has not stopped. Postroom will kill its process %d once "
+                    "these other jobs in it have ended: %s"
                 )
                 _log.warning(
                     text, describe_event(slot.event.delivery), executor.pid, _format_event_names(spared_events)

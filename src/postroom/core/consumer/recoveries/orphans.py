@@ -172,8 +172,8 @@ class OrphanReporter:
         except PostroomError as error:
             if not self._is_failing:
                 text = (
-                    "the stream %s cannot be written, so other workers may treat the tasks that run here as lost. "
-                    "Postroom keeps trying. Reason: %s"
+                    "the list of running tasks (%s) cannot be written, so other workers may treat this worker's "
+                    "tasks as lost. Postroom keeps trying. Reason: %s"
                 )
                 log.warning(text, STREAM, error)
             self._is_failing = True
@@ -199,7 +199,7 @@ class Orphans:
     def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
         log.warning(
             "%s may still run in a worker that has lost its connection. To avoid a second run, this worker waits up "
-            "to %g s for a report from that one",
+            "to %g s for the other worker's report",
             abbreviate_names([describe_event(event.delivery) for event in events]),
             LOST_AFTER,
         )
@@ -246,7 +246,7 @@ class Orphans:
         elif now - queue.recovery.undecided[event] >= LOST_AFTER:
             del queue.recovery.undecided[event]
             log.warning(
-                "%s counts as lost, because no worker has reported it for %g s. Its worker has probably died, so "
+                "job %s counts as lost, because no worker has reported it for %g s. Its worker has probably died, so "
                 "Postroom treats this as a crash of the job",
                 describe_event(event.delivery),
                 LOST_AFTER,
@@ -259,8 +259,8 @@ class Orphans:
                 await TypedStream(self._broker, STREAM, OrphanReport).follow(self._on_report, STREAM_RETENTION)
             except PostroomError as error:
                 log.warning(
-                    "the stream %s cannot be read, so tasks that still run in a disconnected worker may be treated "
-                    "as lost. Postroom keeps trying. Reason: %s",
+                    "the list of running tasks (%s) cannot be read, so tasks that still run in a disconnected worker "
+                    "may be treated as lost. Postroom keeps trying. Reason: %s",
                     STREAM,
                     error,
                 )

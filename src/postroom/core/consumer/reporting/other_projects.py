@@ -32,8 +32,8 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
         foreign_report = find_other_project(queue_reports, project)
         if foreign_report is not None:
             log.warning(
-                "%s is also served by another project (worker %s), so each project gets jobs of the other. Give one "
-                "of them the setting namespace",
+                "%s is also served by another project (worker %s), so each project gets jobs of the other. Set "
+                "namespace in the settings of one project",
                 queue,
                 foreign_report.consumer,
             )

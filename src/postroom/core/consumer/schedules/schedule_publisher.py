@@ -378,8 +378,9 @@ class ScheduledQueue:
             if record.schedule != self._schedule_text and record.schedule not in self._other_schedules:
                 self._other_schedules.add(record.schedule)
                 log.warning(
-                    "%s: another worker has the schedule %r, and this one %r, so both are run. That is normal "
-                    "during a deploy. Otherwise give all workers the same schedule, without random values",
+                    "%s: another worker has the schedule %r, and this worker has %r, so both schedules enqueue jobs. "
+                    "That is normal during a deploy. Otherwise give all workers the same schedule, without random "
+                    "values",
                     self._queue,
                     record.schedule,
                     self._schedule_text,

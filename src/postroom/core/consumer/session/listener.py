@@ -84,9 +84,9 @@ class SessionListener:
 
     def on_database_reset(self) -> None:
         log.warning(
-            "the database may have crashed, failed over or been restored, and lost its latest writes. Every job "
-            "that it still lists as unfinished runs again, even if it has finished here. Check jobs that must not "
-            "run twice"
+            "the database may have crashed, failed over or been restored, and lost its latest writes. Every job that "
+            "the database lists as unfinished runs again, even if this worker has finished it. Check jobs that must "
+            "not run twice"
         )
         self._in_flight.rewind()
 

@@ -33,7 +33,7 @@ def find_undelivered_alerts(broker: Broker) -> list[Problem]:
         return []
     if not is_configured and time.time() - record.at >= MAX_RECORD_AGE:
         return []
-    description = with_cause("The latest alert was not delivered.", record.delivery_error)
+    description = with_cause("The latest alert was not delivered. You may miss problems.", record.delivery_error)
     return [
         Problem(
             level=Level.CRITICAL,

@@ -184,7 +184,7 @@ def find_caught_step_failures(
     step, failure_count, flow_count = step_failures
     description = (
         f"The step {safe(step)} has failed in {failure_count:,} of the last {flow_count:,} flows. "
-        "The flows caught the error."
+        "Those flows caught the error and continued, so the step's work may be missing."
     )
     command = f"postroom search --queue {queue} --outcome failed"
     yield Problem(

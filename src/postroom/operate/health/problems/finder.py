@@ -319,7 +319,7 @@ def _report_read_error(source: str, problems: list[Problem]) -> Iterator[None]:
         yield
     except PostroomError as error:
         description = with_cause(
-            f"Postroom could not check the {source}. Problems may be missing.", first_line(str(error))
+            f"Postroom could not check the {source}. Some problems may go unnoticed.", first_line(str(error))
         )
         problems.append(
             Problem(

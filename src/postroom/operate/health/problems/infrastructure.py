@@ -86,17 +86,17 @@ def _find_live_server_problems(broker: Broker) -> Iterator[Problem]:
     if app_settings.live_secret is None:
         return
     make_problem = partial(Problem, state=CheckState.NO_LIVE_SERVER, subject="live server", remedy="postroom live")
-    effect = "Browsers receive no live events."
+    effect = "Browsers receive no live events, so open pages do not update."
     entry = broker.newest(heartbeat.STREAM)
     last_heartbeat = entry.decode(heartbeat.Heartbeat)
     heartbeat_at = entry.message.published
     if last_heartbeat is None:
         if app_settings.live_url.startswith(":") or _sends_live_events(broker):
-            yield make_problem(Level.WARNING, what=f"No live server is known to be running. {effect}")
+            yield make_problem(Level.WARNING, what=f"No live server (postroom live) is known to be running. {effect}")
     elif last_heartbeat.port is not None and time.time() - heartbeat_at > LIVE_SILENCE:
         duration = describe_duration(time.time() - heartbeat_at)
         address = f"{last_heartbeat.host}:{last_heartbeat.port}"
-        description = f"No live server has run for {duration}. {effect} The last server was {address}."
+        description = f"No live server (postroom live) has run for {duration}. {effect} It last ran on {address}."
         yield make_problem(Level.CRITICAL, what=description, since=heartbeat_at)
 
 

@@ -127,7 +127,7 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
 
     job_share = _find_flooding_job(reports, sample)
     if job_share and job_share.key != state.queue:
-        reasons.append(f"{job_share.events:,} of the next {job_share.total:,} jobs are {safe(job_share.key)}.")
+        reasons.append(f"{job_share.events:,} of {job_share.total:,} sampled jobs are {safe(job_share.key)}.")
         common_traits["name"] = job_share.key
 
     headline, _, numbers = problem.what.partition(". ")
@@ -204,7 +204,7 @@ def _describe_causes(causes: BacklogCauses, noun: str, consumer_count: int) -> l
     reasons = []
     if causes.flood:
         percent = 100 * causes.flood.events / causes.flood.total
-        reasons.append(f"One {noun} is flooding the queue, with {percent:.0f} % of the next jobs.")
+        reasons.append(f"One {noun} is flooding the queue, with {percent:.0f} % of a sample of the waiting jobs.")
     if causes.slowdown:
         reasons.append(_describe_slowdown(causes.slowdown))
     if causes.usual_consumers:
