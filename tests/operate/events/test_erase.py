@@ -87,6 +87,19 @@ def test_other_events_on_rabbitmq_are_read_only_once(own_registry: None, rabbit_
     assert max(each.headers.get("x-delivery-count", 0) for each in left) <= 1
 
 
+@pytest.mark.medium
+@pytest.mark.rabbitmq
+def test_one_sentence_reports_the_jobs_that_rabbitmq_hides_in_all_queues(own_registry, rabbit_vhost: str) -> None:
+    with closing(connect(rabbit_vhost)) as its, pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as worker:
+        for name in ("first", "second"):
+            Queue(name)
+            its.publish(name, events(), 0, TIMEOUT)
+            worker.channel().basic_consume(name, lambda *_: None)
+        left = erase_value(its, Value(PEOPLE[0]), delete=False).left
+    (hidden,) = [each for each in left if "RabbitMQ does not show" in each]
+    assert "the jobs that workers hold" in hidden
+
+
 @pytest.mark.slow
 def test_the_history_the_outbox_and_the_audit_log_forget_the_value(tmp_path: Path) -> None:
     shop = Shop(tmp_path)

@@ -63,6 +63,20 @@ for interruptions in range(200):
 assert 10 < interruptions < 199, interruptions
 """
 
+FORGETTING_JOB = """
+from postroom import erase, job
+
+@job(keep_details=False, max_attempts=1)
+def forget(value: str) -> None:
+    with open("left", "w") as file:
+        file.write(repr(erase(value).left))
+"""
+
+ERASING_CALLS = {
+    "erase": "left = postroom.erase('customer_id=4711').left",
+    "aerase": "left = asyncio.run(postroom.aerase('customer_id=4711')).left",
+}
+
 WORKS = ("job", "handler", "flow", "child", "grandchild", "django0", "django1", "django_text", "celery0", "celery1")
 PLACES = {
     *(f"result.{work}" for work in (*WORKS, "dead", "waiting_flow", "waiting_child")),
@@ -216,6 +230,46 @@ def test_another_result_backend_of_celery_forgets_the_tasks(local: Project) -> N
     assert shop.markers() == before
     assert shop.erase("customer_id=4711") == []
     assert shop.markers() == without(4711, before)
+
+
+@pytest.mark.parametrize("has_django", [True, False], ids=["django", "plain"])
+@pytest.mark.parametrize("caller", [*ERASING_CALLS, "job"])
+def test_python_erases_the_tasks_that_its_process_has_not_imported(local: Project, caller, has_django) -> None:
+    (local.folder / "celery_results").mkdir()
+    shop = Shop(local, "ids", backend=f"file://{local.folder}/celery_results")
+    (local.folder / "shop" / "workers.py").write_text(FORGETTING_JOB)
+    shop.run("celery_task.delay(4712, 4711); celery_task.delay(4713, customer_id=4711); celery_task.delay(2, 4712)")
+    if has_django:
+        shop.run("django_task.enqueue(2, 4711)")
+    shop.work()
+    before = shop.markers()
+    assert places_of(4711, before) >= {"result.celery0", "result.celery1"}
+    setup = "import django; django.setup()"
+    if not has_django:
+        setup = "postroom.configure(app='shop')"
+        del local.environment["DJANGO_SETTINGS_MODULE"]
+        local.environment |= {"POSTROOM_APP": "shop", "POSTROOM_CELERY": "shop.jobs:app"}
+        jobs = local.folder / "shop" / "jobs.py"
+        jobs.write_text(re.sub(r"(?m)^@task.*\n", "", jobs.read_text()))
+    if caller == "job":
+        local.ok("publish", "forget", '{"value": "customer_id=4711"}')
+        local.command("worker", "forget", "--until-empty")
+        left = (local.folder / "left").read_text()
+    else:
+        del local.environment["POSTROOM_APP"]
+        program = f"import asyncio, postroom\n{setup}\n{ERASING_CALLS[caller]}\nprint(left)"
+        done = forked.run(["-c", program], local.folder, local.environment)
+        assert done.returncode == 0, done.stderr
+        left = done.stdout.strip()
+    assert (left, shop.markers()) == ("[]", without(4711, before))
+
+
+@pytest.mark.parametrize("call", ["celery_task.delay(2, customer_id=4711)", "onboard.enqueue(4711)"])
+def test_python_reports_that_no_setting_names_the_application(local: Project, call: str) -> None:
+    Shop(local, "ids").run(call)
+    environment = {name: text for name, text in local.environment.items() if not name.endswith(("_APP", "_MODULE"))}
+    done = forked.run(["-c", f"import postroom\n{ERASING_CALLS['erase']}\nprint(left)"], local.folder, environment)
+    assert "Name the application in POSTROOM_APP" in done.stdout, done.stderr
 
 
 def test_a_positional_argument_of_unknown_name_is_reported(local: Project) -> None:

@@ -22,6 +22,7 @@ from postroom.base.system.annotations import signature
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
@@ -84,7 +85,7 @@ def erase(value: str, *, dry_run: bool = False, reason: str = "") -> Erased:
 
     It reads all queues, results and the history, so call it in a job. That job is left alone, although its arguments
     may contain the value, and so are the flows that wait for it and their steps. Call it outside a transaction, whose
-    locks it may otherwise wait for.
+    locks it may otherwise wait for. Like the command, it first imports the application's jobs and Celery's tasks.
 
     Args:
         value: A whole value, such as an email address, or a field and its value, such as ``"user_id=7"``.
@@ -98,6 +99,7 @@ def erase(value: str, *, dry_run: bool = False, reason: str = "") -> Erased:
     refuse_on_a_loop("erase", "aerase")
     if not isinstance(value, str):
         raise PostroomError(f'erase takes a text, not {type(value).__name__}: name its field, as in "user_id=7"')
+    current().registry.import_handlers()
     attempt = running.get()
     actor = audit.Actor("the application" if attempt is None else f"job {attempt.queue}", "Python")
     return erase_as(actor, runtime.broker(), Value(value), dry_run=dry_run, reason=reason, is_in_application=True)
@@ -154,6 +156,11 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
             "The application's database and, on RabbitMQ, its queues were not searched. Name the application with "
             "--app MODULE, and erase again."
         )
+    elif _may_lack_declarations(broker, queues):
+        erasure.left.append(
+            "This process may not have imported all of the application's jobs, so their data may have been missed. "
+            f"Name the application in POSTROOM_APP, and {AGAIN}."
+        )
     # The places are in the order in which an event passes them, so that it cannot slip into one that is done.
     for source in relayed_sources():
         with erasure.place(f"The outbox in {source.name}"):
@@ -174,6 +181,17 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
     erasure.counts = +erasure.counts  # This removes the counts that are zero.
     erasure.left = list(dict.fromkeys(erasure.left))  # A place may have failed in several stages.
     return erasure
+
+
+def _may_lack_declarations(broker: Broker, queues: list[str]) -> bool:
+    """Returns whether nothing names the application, and it may have queues that this process has not declared. The
+    arguments of flows and tasks get their names from the declaration."""
+    registry = current().registry
+    if settings().app is not None or registry.has_framework:
+        return False
+    if not broker.lists_queues:
+        return True
+    return any(queue not in registry.queues and queue != SCHEDULES for queue in queues)
 
 
 def _parameters_of(queue: str, task: str) -> Sequence[str]:
@@ -202,6 +220,8 @@ class _CoreEraser:
         self._consumers = consumers
         self._history = HistorySearch(erasure)
         self._searched_jobs = erasure.jobs.all_keys()
+        self._unread_counts: dict[str, int] = {}
+        """The queues in which RabbitMQ may hide jobs, each with the number of ready jobs that it has not shown."""
 
     @property
     def _delete(self) -> bool:
@@ -256,6 +276,7 @@ class _CoreEraser:
 
     def erase_from_queues(self, queues: list[str]) -> None:
         broker = self._broker
+        self._unread_counts.clear()
         any_delayed = broker.delayed() > 0
         all_figures = broker.all_figures(queues)
         for queue, figures in all_figures.items():
@@ -270,6 +291,8 @@ class _CoreEraser:
             elif not isinstance(figures, MissingQueue):
                 self._erasure.left.append(f"The queue {queue} could not be searched: {figures}")
                 self._erasure.has_failed = True
+        if self._unread_counts:
+            self._report_hidden_events()
 
     def _erase_from_queue(self, queue: str, figures: Figures, *, any_delayed: bool, has_flows: bool) -> None:
         states_by_id: dict[str, EventState] = {}
@@ -295,8 +318,9 @@ class _CoreEraser:
             self._broker.browse(queue, EventState.READY, visit)
         if figures.consumers and self._broker.delayed():  # an attempt may have failed between the two scans
             self._broker.browse(queue, EventState.DELAYED, visit)
-        if not self._broker.shows_events:
-            self._report_hidden_events(queue, figures, read_counts[EventState.READY])
+        unread_count = max(0, figures.ready - read_counts[EventState.READY])
+        if not self._broker.shows_events and (figures.consumers or unread_count):
+            self._unread_counts[queue] = unread_count
         self._cancel_events(queue, states_by_id, deleted_ids)
         if figures.dead or self._delete:
             self._erase_dead_letters(queue)
@@ -320,16 +344,16 @@ class _CoreEraser:
         jobs.note_publish(key, message.published)
         return self._erasure.selects(queue, message.id, message.published, has_value=has_value)
 
-    def _report_hidden_events(self, queue: str, figures: Figures, ready_read: int) -> None:
-        unread_count = figures.ready - ready_read
-        if figures.consumers or unread_count > 0:
-            hidden_jobs = f"the jobs of {queue} that workers hold"
-            if unread_count > 0:
-                hidden_jobs = f"{pluralize(unread_count, 'ready job')} of {queue}, nor those that workers hold"
-            self._erasure.left.append(
-                f"RabbitMQ does not show {hidden_jobs}, so they may still contain the value. Wait until they have "
-                f"run, and {AGAIN}."
-            )
+    def _report_hidden_events(self) -> None:
+        hidden_jobs = "the jobs that workers hold"
+        queues = [queue for queue, count in self._unread_counts.items() if count]
+        if queues:
+            ready_jobs = pluralize(sum(self._unread_counts.values()), "ready job")
+            hidden_jobs = f"{ready_jobs} of {', '.join(queues)}, nor {hidden_jobs}"
+        self._erasure.left.append(
+            f"RabbitMQ does not show {hidden_jobs}, so they may still contain the value. Wait until they have run, "
+            f"and {AGAIN}."
+        )
 
     def _cancel_events(self, queue: str, states_by_id: Mapping[str, EventState], deleted_ids: set[str]) -> None:
         """Cancels and counts the matching events, and reports those that remain."""
