@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
+from postroom.base.formatting import truncate
 from postroom.base.wire import event
 from postroom.core.queues import registry
 from postroom.core.runtime.handler_loop import current_loop
@@ -319,8 +320,7 @@ def _start_or_call(name: str, work: Callable[..., None], *arguments: object) -> 
 
 def _short(text: str) -> str:
     """Truncates a progress text, and escapes characters that UTF-8 cannot encode."""
-    short = text if len(text) <= MAX_PROGRESS_LENGTH else text[: MAX_PROGRESS_LENGTH - 1] + "…"
-    return short.encode("utf-8", "backslashreplace").decode()
+    return truncate(text, MAX_PROGRESS_LENGTH).encode("utf-8", "backslashreplace").decode()
 
 
 def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:
