@@ -22,6 +22,7 @@ from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
+from postroom.core.history.store import DETAILS_ADVICE
 from postroom.errors import PostroomError
 from postroom.operate.events.flow_details import FlowDetails, FlowStep, inspect_flow
 from postroom.operate.events.flows import (
@@ -133,7 +134,7 @@ def _show(broker: Broker, args: Any) -> None:
     if call.arguments is not None:
         lines.append(f"call       {call}")
     elif flow.state not in UNFINISHED_FLOW_STATES:
-        lines.append("call       is not kept: the setting keep_details decides what the history keeps")
+        lines.append(f"call       is not kept: {DETAILS_ADVICE}")
     if details.steps:
         rows = []
         for step in details.steps:
