@@ -17,6 +17,7 @@ _GROUP: Final = 2
 _STARTED: Final = 19
 
 _ZOMBIE: Final = b"Z"
+_READ_SIZE: Final = 4096
 
 
 class Process(NamedTuple):
@@ -26,11 +27,11 @@ class Process(NamedTuple):
     started: int
 
     def is_running(self) -> bool:
-        fields = _read_stat(self.pid)
+        fields = read_stat(self.pid)
         return bool(fields) and int(fields[_STARTED]) == self.started and fields[_STATE] != _ZOMBIE
 
     def is_in_our_group(self) -> bool:
-        fields = _read_stat(self.pid)
+        fields = read_stat(self.pid)
         return bool(fields) and int(fields[_GROUP]) == os.getpgrp()
 
     def open_files(self) -> set[str]:
@@ -96,24 +97,33 @@ def _send_signal(number: int, processes: Iterable[Process]) -> None:
 
 def _children(task_folder: str) -> list[Process]:
     children = []
-    for pid in map(int, _read(f"{task_folder}/children").split()):
-        fields = _read_stat(pid)
+    for pid in map(int, read_file(f"{task_folder}/children").split()):
+        fields = read_stat(pid)
         if fields:
             children.append(Process(pid, started=int(fields[_STARTED])))
     return children
 
 
-def _read_stat(pid: int) -> list[bytes]:
-    """Returns the fields that follow the name in a process's ``stat`` file, or nothing if the process is gone."""
-    return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+def read_stat(pid: int, thread: int | None = None) -> list[bytes]:
+    """Returns the fields that follow the name in the ``stat`` file of a process or of one of its threads, or nothing
+    if that is gone."""
+    folder = f"/proc/{pid}"
+    if thread is not None:
+        folder += f"/task/{thread}"
+    return read_file(f"{folder}/stat").rpartition(b")")[2].split()
 
 
-def _read(path: str) -> bytes:
-    try:
-        with open(path, "rb") as file:  # noqa: PTH123
-            return file.read()
-    except OSError:
-        return b""
+def read_file(path: str) -> bytes:
+    """Returns the content of a file below ``/proc``, or nothing if it cannot be read."""
+    content = b""
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY)  # A file object is slower.
+        try:
+            while chunk := os.read(descriptor, _READ_SIZE):
+                content += chunk
+        finally:
+            os.close(descriptor)
+    return content
 
 
 def _list_folder(folder: str) -> list[str]:

@@ -5,9 +5,11 @@ import mmap
 import os
 import time
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
+
+from .process_tree import read_file, read_stat
 
 COST_FACTOR: Final = 300
 """An expensive reading is repeated only after this many times the CPU time that it took."""
@@ -36,12 +38,11 @@ _SHARED_PAGES: Final = 2
 
 _KIB: Final = 1024
 _NANOSECONDS_PER_SECOND: Final = 1e9
-_MAX_READ_BYTES: Final = 4096
 
 
 def resident(pid: int) -> int | None:
     """Returns the resident size of a process in bytes."""
-    fields = _read(f"/proc/{pid}/statm").split()
+    fields = read_file(f"/proc/{pid}/statm").split()
     if not fields:
         return None
     return int(fields[_RESIDENT_PAGES]) * mmap.PAGESIZE
@@ -50,16 +51,16 @@ def resident(pid: int) -> int | None:
 def start_time(pid: int) -> float | None:
     """Returns when the process was started, in seconds since the epoch, or None if the system does not tell."""
     try:
-        ticks = int(_read_stat(pid, pid)[19])
+        ticks = int(read_stat(pid, pid)[19])
         age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
     except (OSError, IndexError, AttributeError):
         return None
     return time.time() - age
 
 
-def peak_resident(pid: int) -> int | None:
+def peak_resident(pid: int | Literal["self"]) -> int | None:
     """Returns the largest resident size that a process has had, in bytes."""
-    _, _, after_label = _read(f"/proc/{pid}/status").partition(b"VmHWM:")
+    _, _, after_label = read_file(f"/proc/{pid}/status").partition(b"VmHWM:")
     fields = after_label.split(maxsplit=1)
     if not fields:
         return None
@@ -74,7 +75,7 @@ class ProcessTimes(NamedTuple):
 
 
 def process_times(pid: int) -> ProcessTimes | None:
-    fields = _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+    fields = read_stat(pid)
     if not fields:
         return None
     own_ticks = int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])
@@ -99,12 +100,12 @@ class ThreadTimes(NamedTuple):
 
 def thread_times(pid: int, thread: int) -> ThreadTimes | None:
     """Returns the scheduler's statistics for the thread with this native id."""
-    fields = _read(f"/proc/{pid}/task/{thread}/schedstat").split()
+    fields = read_file(f"/proc/{pid}/task/{thread}/schedstat").split()
     if fields:
         run_time, wait_time, turns = map(int, fields[:3])
         if run_time:
             return ThreadTimes(run_time / _NANOSECONDS_PER_SECOND, wait_time / _NANOSECONDS_PER_SECOND, turns)
-    fields = _read_stat(pid, thread)  # Some sandboxes have only this file.
+    fields = read_stat(pid, thread)  # Some sandboxes have only this file.
     if not fields:
         return None
     clock_ticks = int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])
@@ -183,7 +184,7 @@ class ChildrenMeter:
 
     def _measure_memory(self, pid: int, previous: _Descendants, current: _Descendants) -> int:
         """Returns the bytes that a process uses. For a fork, these are the pages that it no longer shares."""
-        fields = _read_stat(pid, pid)
+        fields = read_stat(pid, pid)
         if not fields or _has_only_parents_memory(fields):
             return 0
         if not int(fields[_FLAGS]) & _FORKED_WITHOUT_EXEC:
@@ -234,7 +235,7 @@ class TreeMeter:
         for member, _ in _walk([pid]):
             if member == pid:
                 continue
-            fields = _read_stat(member, member)
+            fields = read_stat(member, member)
             if fields and not _has_only_parents_memory(fields):
                 members.append(member)
         self._next_listing_at = _next_reading_time(start_cpu_time)
@@ -258,12 +259,12 @@ def _walk(pids: list[int]) -> Iterator[tuple[int, list[int]]]:
 
 
 def _children(pid: int, thread: int) -> list[int]:
-    return [int(word) for word in _read(f"/proc/{pid}/task/{thread}/children").split()]
+    return [int(word) for word in read_file(f"/proc/{pid}/task/{thread}/children").split()]
 
 
 def _sample_thread(pid: int, thread: int) -> _ThreadSample | None:
     times = thread_times(pid, thread)
-    fields = _read_stat(pid, thread)
+    fields = read_stat(pid, thread)
     if times is None or not fields:
         return None
     return _ThreadSample(times.ran, times.waited, is_runnable=fields[_STATE] == b"R")
@@ -315,7 +316,7 @@ def _next_reading_time(start_cpu_time: float) -> float:
 
 def _page_totals(pid: int) -> dict[bytes, int]:
     """Returns the fields of ``smaps_rollup`` in bytes. There are none for a process of another user."""
-    lines = _read(f"/proc/{pid}/smaps_rollup").splitlines()[1:]
+    lines = read_file(f"/proc/{pid}/smaps_rollup").splitlines()[1:]
     sizes = {}
     for line in lines:
         name, kibibytes, *_ = line.split()
@@ -325,24 +326,7 @@ def _page_totals(pid: int) -> dict[bytes, int]:
 
 def _anonymous_memory(pid: int) -> int | None:
     """Returns the resident bytes of a process that belong to no file, or None if it has ended."""
-    fields = _read(f"/proc/{pid}/statm").split()
+    fields = read_file(f"/proc/{pid}/statm").split()
     if not fields or not int(fields[_TOTAL_PAGES]):  # A zombie has no size.
         return None
     return (int(fields[_RESIDENT_PAGES]) - int(fields[_SHARED_PAGES])) * mmap.PAGESIZE
-
-
-def _read_stat(pid: int, thread: int) -> list[bytes]:
-    return _read(f"/proc/{pid}/task/{thread}/stat").rpartition(b")")[2].split()
-
-
-def _read(path: str) -> bytes:
-    try:
-        descriptor = os.open(path, os.O_RDONLY)
-    except OSError:
-        return b""
-    try:
-        return os.read(descriptor, _MAX_READ_BYTES)
-    except OSError:
-        return b""
-    finally:
-        os.close(descriptor)

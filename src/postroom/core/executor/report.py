@@ -5,13 +5,13 @@ import resource
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
 from postroom.base.databases import sqlite_locks
 from postroom.base.policy import prefetch
 from postroom.base.settings import DetailLevel
+from postroom.base.system.process_usage import peak_resident
 from postroom.base.wire.steps import StepReport
 from postroom.core.runtime import statements
 from postroom.core.runtime.attempt import Attempt, running
@@ -246,9 +246,6 @@ def _has_used_database(error: BaseException | None) -> bool:
 
 def peak() -> int:
     """Returns the peak resident memory of this process, in bytes."""
-    try:
-        # getrusage would also count the time before exec, when this process was a copy of its parent.
-        with Path("/proc/self/status").open("rb") as status:
-            return next(1024 * int(line.split()[1]) for line in status if line.startswith(b"VmHWM:"))
-    except (OSError, StopIteration):  # macOS has no /proc, and counts from exec, in bytes.
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    # On Linux, getrusage would also count the time before exec, when this process was a copy of its parent.
+    # macOS has no /proc, and counts from exec, in bytes.
+    return peak_resident("self") or resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
