@@ -33,6 +33,18 @@ class ConsumerQuestions(ABC):
         consumer may answer twice. Returns when ``take`` returns true, when all have answered (if the broker can
         tell), or after ``seconds``. Raises BrokerError."""
 
+    def ask_until(self, question: Question, kind: type) -> list[Answer]:
+        """Sends a question, and returns the answers that arrive until one is of this ``kind``, or until
+        ``ANSWER_TIMEOUT`` has passed. Raises BrokerError."""
+        answers: list[Answer] = []
+
+        def take(consumer: str, answer: Answer) -> bool:
+            answers.append(answer)
+            return isinstance(answer, kind)
+
+        self.ask(question, ANSWER_TIMEOUT, take)
+        return answers
+
     def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[ConsumerReport]:
         """Asks the consumers of the queues in ``expected`` for their handlers' state, and returns the reports that
         arrive within ``seconds``. Raises BrokerError.
@@ -84,12 +96,7 @@ class ConsumerQuestions(ABC):
         self.ask(CancelQuestion(queue, prefix, CancelMode.ITEMS), ANSWER_TIMEOUT, lambda consumer, answer: False)
 
     def _first_answer(self, question: Question, kind: type[A]) -> A | None:
-        answers: list[A] = []
-
-        def take(consumer: str, answer: Answer) -> bool:
+        for answer in self.ask_until(question, kind):
             if isinstance(answer, kind):
-                answers.append(answer)
-            return bool(answers)
-
-        self.ask(question, ANSWER_TIMEOUT, take)
-        return answers[0] if answers else None
+                return answer
+        return None

@@ -1,25 +1,19 @@
 """Asks the consumers for the details of one event that they hold."""
 
-from contextlib import suppress
-
 from msgspec import structs
 
 from postroom.base.policy.report import HeldEventReport
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MissingQueue
-from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, DetailsQuestion
+from postroom.brokers.questions import ANSWER_TIMEOUT, DetailsQuestion
 
 
 def ask_for_details(broker: Broker, queue: str, event_id: str) -> HeldEventReport | None:
     """Returns the answer of the consumer that holds an event, or None if none reports it. Raises BrokerError."""
-    answers: list[Answer] = []
-
-    def take(consumer: str, answer: Answer) -> bool:
-        answers.append(answer)
-        return isinstance(answer, HeldEventReport)
-
-    with suppress(MissingQueue):
-        broker.ask(DetailsQuestion(queue, event_id), ANSWER_TIMEOUT, take)
+    try:
+        answers = broker.ask_until(DetailsQuestion(queue, event_id), HeldEventReport)
+    except MissingQueue:
+        return None
     for answer in answers:
         if isinstance(answer, HeldEventReport):
             return answer
