@@ -2,10 +2,11 @@
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 from django.db import Error
+
+from postroom.extensions.django_guard import in_test_environment
 
 log = logging.getLogger("postroom")
 
@@ -22,5 +23,9 @@ def close_or_warn(alias: str, close: Callable[[], None]) -> None:
 
 def close_if_obsolete(database: Any) -> None:
     """Closes the connection if it is broken or too old."""
-    with suppress(RuntimeError):  # pytest-django denies this test the connection that an earlier one has opened.
+    try:
         close_or_warn(database.alias, database.close_if_unusable_or_obsolete)
+    except RuntimeError:
+        # pytest-django denies a test without database access the connection that an earlier test has opened.
+        if not in_test_environment():
+            raise
