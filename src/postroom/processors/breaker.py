@@ -1,6 +1,7 @@
 """The circuit breaker that keeps mails or notifications from a provider which would refuse them all."""
 
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -20,6 +21,8 @@ MAX_REQUESTED_PAUSE: Final = 3600.0
 REPEAT_PROBE_DELAY: Final = 1.0
 """Seconds for which a mail that has failed in this outage leaves the next probe to another."""
 MAX_SUSPECTS: Final = 1000
+DELAY_SHARE: Final = 0.1
+MAX_DELAY: Final = 900.0
 
 
 class Paused(Exception):
@@ -31,6 +34,12 @@ class Paused(Exception):
         self.seconds = seconds
         self.outage_seconds = outage_seconds
         self.affects_all = affects_all
+
+    def delay(self, waited: float) -> float:
+        """Returns the seconds after which the mail comes back. A backoff grows with the seconds that it has
+        ``waited``, up to ``MAX_DELAY``, and applies if it is longer than the pause."""
+        delay = max(self.seconds, min(DELAY_SHARE * waited, MAX_DELAY))
+        return math.ceil(10 * delay) / 10  # for the log
 
 
 @dataclass

@@ -36,10 +36,7 @@ RATE_WINDOW: Final = 5.0
 MAX_BACKOFF: Final = 3600.0
 """The longest backoff, as for any job."""
 SHORT_WAIT: Final = 60.0
-DELAY_SHARE: Final = 0.1
-MAX_DELAY: Final = 900.0
-"""If its queue cannot be held, a mail comes back after ``DELAY_SHARE`` of what it has waited beyond ``SHORT_WAIT``,
-and after at most ``MAX_DELAY`` seconds."""
+"""If its queue cannot be held, a mail backs off once it has waited for so many seconds."""
 
 
 def _max_concurrency() -> int:
@@ -120,10 +117,9 @@ def _send(mail: Mail) -> Receipt:
         if waited >= MAX_WAIT or event.attempt >= emails.max_attempts:
             raise Bury(f"it has waited too long for its mailer: {pause}") from pause.__cause__
         is_shared_queue = has_several_mailers()
-        delay = pause.seconds
-        if is_shared_queue or not delay:
-            delay = max(delay, min(DELAY_SHARE * (waited - SHORT_WAIT), MAX_DELAY))
-        delay = math.ceil(10 * delay) / 10  # for the log
+        delay = pause.delay(waited=0.0)
+        if is_shared_queue or not pause.seconds:
+            delay = pause.delay(waited - SHORT_WAIT)
         may_hold = pause.affects_all and not is_shared_queue
         raise Outage(str(pause), after=delay, lasted=pause.outage_seconds, hold=may_hold) from pause.__cause__
 
