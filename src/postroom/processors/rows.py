@@ -22,6 +22,18 @@ def lock(model: type[M], rows: Iterable[M]) -> list[M]:
     return list(stored.order_by("pk"))
 
 
+def lock_object(model: type[Model], key: Any) -> None:
+    """Locks an object until the transaction ends. It avoids the default manager, whose joins or aggregates may not
+    allow a lock."""
+    database = connections[router.db_for_write(model)]
+    if on_primary(model._default_manager).db != database.alias:
+        return  # The manager has chosen a database that is outside the transaction.
+    lock_sqlite(model)
+    # With no_key, others can still insert rows that refer to the object.
+    rows = model._base_manager.select_for_update(no_key=database.features.has_select_for_no_key_update)
+    list(rows.filter(pk=key).order_by().values_list("pk"))
+
+
 def lock_sqlite(model: type[Model]) -> None:
     """Takes the write lock until the transaction ends, if the model is stored in SQLite. Call it before the first
     read: SQLite ignores ``select_for_update``, and a transaction that has read cannot wait for the lock."""

@@ -14,7 +14,7 @@ from django.db.models import F
 
 from postroom import queue_json_publish
 from postroom.django.toolkit import atomic_for, safe
-from postroom.processors.rows import lock_sqlite
+from postroom.processors.rows import lock, lock_sqlite
 
 from .models import ErrorKind, ErrorMail
 from .queues import About, NotificationMail, NotificationRequest, error_news
@@ -30,8 +30,7 @@ SMTP_TIMEOUT = 60.0
 def schedule_mail(about: About) -> None:
     """Schedules the next mail of a category by publishing a delayed event, unless one is already scheduled. Call it
     in the transaction that stores the errors."""
-    ErrorMail.objects.bulk_create([ErrorMail(about=about, planned=0)], ignore_conflicts=True)
-    mail = ErrorMail.objects.select_for_update().get(about=about)
+    [mail] = lock(ErrorMail, [ErrorMail(about=about, planned=0)])
     now = time.time()
     if mail.planned > now:
         return

@@ -10,14 +10,13 @@ from django.apps import apps
 from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.cache import cache
-from django.db import connections, router, transaction
-from django.db.models import Model
+from django.db import router, transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from postroom import Bury, Drop, Queue, assign_queue, current_event, queue_json_publish
 from postroom.django.toolkit import atomic_for, on_primary, postroom_database
-from postroom.processors.rows import lock_sqlite
+from postroom.processors.rows import lock_object
 from postroom.processors.users import email_of
 
 from . import addresses
@@ -98,7 +97,8 @@ def receive(event: ParsedMail) -> None:
     mail = event.mail
     model = apps.get_model(target.model)
     with atomic_for(model):
-        _lock_row(model, target.key)
+        # The queue's order does not cover the application's own writes, nor events that were published without a key.
+        lock_object(model, target.key)
         row = on_primary(model._default_manager).filter(pk=target.key).first()
         if row is None:
             raise Drop(f"{target.model} {target.key} is gone")
@@ -109,20 +109,6 @@ def receive(event: ParsedMail) -> None:
                 f"the mail about {target.model} {target.key} is rolled back: the function in INBOUND_MAIL caught a "
                 "database error, or called set_rollback(True). Put what may fail into an atomic() of its own"
             )
-
-
-def _lock_row(model: type[Model], key: Any) -> None:
-    """Locks an object until the transaction ends. The queue's order does not cover the application's own writes,
-    nor events that were published without a key.
-
-    It avoids the default manager, whose joins or aggregates may not allow a lock."""
-    database = connections[router.db_for_write(model)]
-    if on_primary(model._default_manager).db != database.alias:
-        return  # The manager has chosen a database that is outside the transaction.
-    lock_sqlite(model)
-    # With no_key, others can still insert rows that refer to the object.
-    rows = model._base_manager.select_for_update(no_key=database.features.has_select_for_no_key_update)
-    list(rows.filter(pk=key).order_by().values_list("pk"))
 
 
 def _find_user(target: addresses.Target) -> Any:
