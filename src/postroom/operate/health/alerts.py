@@ -113,9 +113,7 @@ class AlertSender:
             try:
                 self._run_round()
             except Exception:  # it must not end the alerts
-                log.exception(
-                    "alerts: the check for problems has failed, so alerts may be late. It is retried"
-                )
+                log.exception("alerts: the check for problems has failed, so alerts may be late. It is retried")
             if self._claims_leadership and not was_leader:
                 pause = ELECTION_DELAY
             else:
@@ -233,7 +231,7 @@ class AlertSender:
         if self._stream_failures and not any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
             description = with_cause(
                 f"The broker's record of alerts ({ALERTS_STREAM}) cannot be used. Alerts may repeat.",
-, self._stream_error
+                self._stream_error,
             )
             problems.append(
                 Problem(
