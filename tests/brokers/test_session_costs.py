@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from postroom.base.policy.report import HeldEventReport
+from postroom.brokers.postgresql import poll, promoter
 from postroom.brokers.postgresql import session_thread as postgresql
 from postroom.brokers.questions import ReportQuestion
 from postroom.brokers.sqlite import liveness
@@ -25,7 +26,7 @@ def site(request):
 @pytest.fixture
 def calls(monkeypatch):
     """Counts the polls and the turns of each session's thread."""
-    calls = {"_poll": Counter(), "_turn": Counter(), "_promote": Counter()}
+    calls = {"_poll": Counter(), "_turn": Counter(), "promote": Counter()}
 
     def count(kind, name):
         method = getattr(kind, name)
@@ -39,12 +40,12 @@ def calls(monkeypatch):
     for kind in (sqlite.SQLiteThread, postgresql.PostgreSQLThread):
         count(kind, "_poll")
         count(kind, "_turn")
-    count(postgresql.PostgreSQLThread, "_promote")
+    count(promoter.Promoter, "promote")
     return calls
 
 
 def poll_every(seconds, monkeypatch):
-    monkeypatch.setattr(postgresql, "POLL_INTERVAL", seconds)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", seconds)
     monkeypatch.setattr(liveness, "PROBE_INTERVAL", seconds)
 
 
@@ -139,6 +140,6 @@ def test_a_short_delay_wakes_no_herd(site, calls, fleet):
         counts.clear()
     site.broker().publish(queue, [message()], 0.1, 30)
     eventually(lambda: any(consumer.rest() for consumer in consumers))
-    assert len(calls["_promote"]) <= 1
+    assert len(calls["promote"]) <= 1
     assert len(calls["_poll"]) <= 1
     assert len(calls["_turn"]) <= 2  # the one that makes it ready, and the one that is called

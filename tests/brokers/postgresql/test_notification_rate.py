@@ -5,7 +5,7 @@ from collections import defaultdict
 
 import pytest
 
-from postroom.brokers.postgresql import notification_rate, session_thread
+from postroom.brokers.postgresql import notification_rate, poll, session_thread
 from postroom.brokers.postgresql.connection import PostgreSQLConnection
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import ids, message, new_queue
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.postgres
 @pytest.fixture
 def crowd(site, broker, queue, monkeypatch):
     """Enough consumers of ``queue`` for polling. They poll only when they are notified or do not listen."""
-    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 3600.0)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", 3600.0)
     consumers = [site.consumer() for _ in range(notification_rate.MIN_SESSIONS)]
     for consumer in consumers:
         consumer.subscribe(queue, 100)
@@ -83,12 +83,12 @@ def test_a_consumer_listens_if_one_of_its_queues_has_few_consumers(site, broker,
 def test_each_consumer_polls_at_its_own_phase(site, crowd, switches, monkeypatch):
     """This compares the scheduled times, because a busy machine would scatter the actual ones anyway."""
     scheduled = defaultdict(list)
-    poll, interval = session_thread.PostgreSQLThread._poll, session_thread.FAST_POLL_INTERVAL
+    original, interval = session_thread.PostgreSQLThread._poll, poll.FAST_POLL_INTERVAL
 
     def recording(self, connection):
-        poll(self, connection)
-        if self._poll_at:
-            scheduled[self].append(self._poll_at)
+        original(self, connection)
+        if self._poll_timer.at:
+            scheduled[self].append(self._poll_timer.at)
 
     def are_in_phase(first, second):
         return abs(math.remainder(first - second, interval)) < 1e-6

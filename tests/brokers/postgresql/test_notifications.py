@@ -6,7 +6,7 @@ import pytest
 
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
-from postroom.brokers.postgresql import notifications, session_thread
+from postroom.brokers.postgresql import notifications, poll
 from postroom.brokers.postgresql.address import server
 from postroom.brokers.postgresql.link import ListeningLink
 from testbed.pgbouncer import PgBouncer
@@ -21,8 +21,8 @@ def test_a_consumer_listens_although_its_process_id_is_invented(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notifications, "TRIAL_TIMEOUT", TIMEOUT)
-    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 3600.0)
-    monkeypatch.setattr(session_thread, "FAST_POLL_INTERVAL", 3600.0)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", 3600.0)
+    monkeypatch.setattr(poll, "FAST_POLL_INTERVAL", 3600.0)
     with (
         PgBouncer(site.server, "pool_mode = session") as pooler,
         closing(Consumer(connect(pooler.address(site.database, site.database)))) as consumer,

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.postgres
 def threads(monkeypatch):
     """The sessions' threads, which poll often and never sweep."""
     threads = {}
-    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", 0.02)
     monkeypatch.setattr(Sweep, "run", lambda *_: set())
     original = session_thread.PostgreSQLThread._poll
 
@@ -60,4 +60,4 @@ def test_a_due_event_does_not_wait_for_a_leader_that_hangs(site, broker, queue, 
         consumer.subscribe(queue, 1)
         broker.publish(queue, [event := message()], 0.05, 30)
         assert ids(consumer.next(queue, 1)) == [event.id]
-        assert not any(thread._is_leader for thread in threads)
+        assert not any(thread._promoter.is_leader for thread in threads)

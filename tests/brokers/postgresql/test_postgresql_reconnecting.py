@@ -10,7 +10,7 @@ import pytest
 
 from postroom.base.wire.headers import KEY
 from postroom.brokers.base import Broker
-from postroom.brokers.postgresql import epoch, schema, session_thread
+from postroom.brokers.postgresql import epoch, poll, schema, session_thread
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres, Replica
 from testbed.proxy import Proxy
@@ -153,7 +153,7 @@ def test_behind_a_pooler_no_acknowledgement_reaches_the_next_server(
             site.broker().publish(queue, sent := messages(2), 0, 30)
             consumer = site.consumer()
             held = consumer.take(queue, 2)
-            monkeypatch.setattr(session_thread, "FAST_POLL_INTERVAL", 3600.0)
+            monkeypatch.setattr(poll, "FAST_POLL_INTERVAL", 3600.0)
             site.broker().publish(f"{queue}.other", messages(1), 0, 30)  # flushes the claim
             consumer.take(f"{queue}.other", 1)  # after its last look
             replica.catch_up()

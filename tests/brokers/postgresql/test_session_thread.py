@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from postroom.brokers.base import Broker
-from postroom.brokers.postgresql import liveness, session_thread, sweep
+from postroom.brokers.postgresql import liveness, poll, promoter, sweep
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.postgres
 
 @pytest.fixture
 def no_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 3600.0)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", 3600.0)
 
 
 @pytest.mark.medium
@@ -36,7 +36,7 @@ def test_a_short_delay_ends_in_time(site: PostgreSQL, broker: Broker, queue: str
 def test_an_overdue_event_becomes_ready_while_others_keep_falling_due(
     site: PostgreSQL, broker: Broker, queue: str, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_thread, "OVERDUE", 1.0)
+    monkeypatch.setattr(promoter, "OVERDUE", 1.0)
     broker.declare(queue)
     insert = """
         INSERT INTO postroom.delayed (due, published, lane, id, headers, body)
@@ -114,7 +114,7 @@ def test_notifications_of_other_programs_do_no_harm(site: PostgreSQL, broker: Br
 def test_a_table_that_was_locked_for_long_costs_nobody_its_events(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_thread, "LEASE", liveness.RENEW_INTERVAL + 2.0)  # so that 2 s are long
+    monkeypatch.setattr(liveness, "LEASE", liveness.RENEW_INTERVAL + 2.0)  # so that 2 s are long
     broker.publish(queue, messages(2), 0, 30)
     consumers = site.consumer(), site.consumer()
     in_hand = [consumer.take(queue, 1) for consumer in consumers]
@@ -148,7 +148,7 @@ def test_the_rows_of_an_open_import_are_not_read_again_and_again(
 ) -> None:
     """Neither by the looks of an idle consumer, nor by its claims."""
     rows = 20_000
-    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", 0.01)
     monkeypatch.setattr(sweep, "INTERVAL", 3600.0)
     broker.declare(queue)
 

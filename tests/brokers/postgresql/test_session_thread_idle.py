@@ -8,7 +8,7 @@ import pytest
 
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
-from postroom.brokers.postgresql import session_thread
+from postroom.brokers.postgresql import poll, session_thread
 from postroom.brokers.questions import ReportQuestion
 from testbed.pgbouncer import PgBouncer
 from testbed.proxy import Proxy
@@ -23,12 +23,12 @@ pytestmark = [pytest.mark.postgres, pytest.mark.medium]
 def polls(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Records for each poll in how many seconds the next is due, because a busy machine scatters the actual times."""
     intervals: list[float] = []
-    poll = session_thread.PostgreSQLThread._poll
+    original = session_thread.PostgreSQLThread._poll
 
     def recording(self, connection):
         began = time.monotonic()
-        poll(self, connection)
-        intervals.append(self._poll_at - began)
+        original(self, connection)
+        intervals.append(self._poll_timer.at - began)
 
     monkeypatch.setattr(session_thread.PostgreSQLThread, "_poll", recording)
     return intervals
@@ -50,7 +50,7 @@ def pooled(site: PostgreSQL, bouncer: PgBouncer, proxy: Proxy) -> Iterator[Consu
 def test_a_poll_does_not_grow_with_the_queues(
     polls: list[float], pooled: Consumer, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 0.1)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", 0.1)
     for number in range(15):
         pooled.subscribe(f"plain-{number}", 1)
         pooled.subscribe_ordered(f"ordered-{number}", 1)
@@ -68,7 +68,7 @@ def test_a_poll_does_not_grow_with_the_queues(
 def test_behind_a_pooler_polls_are_frequent_only_while_busy(
     polls: list[float], pooled: Consumer, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_thread, "POLL_SHARE", 0.5)
+    monkeypatch.setattr(poll, "POLL_SHARE", 0.5)
     pooled.subscribe(queue, 10)
     eventually(lambda: polls and polls[-1] > 0.8, lambda: polls)
     broker.publish(queue, messages(1), 0, 30)
@@ -83,7 +83,7 @@ def test_behind_a_pooler_polls_are_frequent_only_while_busy(
 def test_an_idle_consumer_behind_a_pooler_gets_time_to_answer(
     polls: list[float], pooled: Consumer, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_thread, "POLL_SHARE", 1000.0)
+    monkeypatch.setattr(poll, "POLL_SHARE", 1000.0)
     pooled.subscribe(queue, 10)
     eventually(lambda: polls and polls[-1] > 0.8, lambda: polls)
     answers: list[object] = []

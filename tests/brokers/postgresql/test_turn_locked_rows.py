@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from postroom.base.wire import headers as h
-from postroom.brokers.postgresql import open_transactions, session_thread, turn
+from postroom.brokers.postgresql import open_transactions, poll, session_thread, turn
 from postroom.brokers.session import Delivery
 from postroom.extensions.results import results
 from postroom.extensions.results.states import ResultState
@@ -221,7 +221,7 @@ ROWS: dict[str, Callable[[Scene], Ended]] = {
 
 @pytest.fixture
 def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
-    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 0.2)
+    monkeypatch.setattr(poll, "POLL_INTERVAL", 0.2)
     monkeypatch.setattr(session_thread, "RESUME_INTERVAL", 0.2)
     pooled = getattr(request, "param", "") == "pooled"
     site = PooledPostgreSQL(request.getfixturevalue("bouncer")) if pooled else request.getfixturevalue("site")

@@ -10,7 +10,7 @@ ordinary events are released at once. Those of ordered and limited queues stay w
 still holds.
 """
 
-from collections.abc import Collection
+import time
 from typing import Final
 from uuid import UUID
 
@@ -23,18 +23,22 @@ from . import epoch
 from .connection import PostgreSQLConnection
 from .namespace import SESSION_LOCKS
 from .schema import NOW
+from .timer import Timer
 
 RENEW_INTERVAL: Final = 10.0
+RENEWAL_GRACE: Final = 5.0
+"""Seconds that other sessions get to reconnect or renew their leases after the database was unavailable."""
 
 
 class PostgreSQLRegistration(Struct, frozen=True):
-    """A new session. ``keys_in``: seconds until it may claim events of ordered and limited queues. ``history``
-    identifies the epoch and the database, ``started`` is the server's start time, and ``found_previous`` says whether
-    the consumer's previous session still has its row."""
+    """A new session. ``keys_in``: seconds until it may claim events of ordered and limited queues. ``database`` is
+    the database's oid, ``started`` is the server's start time, and ``found_previous`` says whether the consumer's
+    previous session still has its row."""
 
     session: int
     keys_in: float
-    history: tuple[UUID, int]
+    epoch: UUID
+    database: int
     started: float
     found_previous: bool
 
@@ -42,7 +46,8 @@ class PostgreSQLRegistration(Struct, frozen=True):
         """Returns whether the database certainly has everything that was committed during the previous session.
 
         A server that was stopped may have been given older files. These cannot contain the previous session."""
-        return self.history == previous.history and (self.started == previous.started or self.found_previous)
+        is_same_database = self.epoch == previous.epoch and self.database == previous.database
+        return is_same_database and (self.started == previous.started or self.found_previous)
 
 
 # $1 name, $2 whether the connection is direct, $3 the previous session
@@ -136,7 +141,7 @@ def register(connection: PostgreSQLConnection, name: str, previous: int = 0) -> 
             session = 1 << 30 | (epoch_id.int % (1 << 29) + number) % (1 << 30)
             trip.execute(_RENUMBER, (number, session))
             return PostgreSQLRegistration(
-                session, keys_in, (epoch_id, database), started, found_previous=has_previous
+                session, keys_in, epoch_id, database, started=started, found_previous=has_previous
             )
     raise EpochEnded(f"{connection.server.shown} has just crashed, failed over or been restored: try again")
 
@@ -145,27 +150,70 @@ class EpochEnded(BrokerError):
     """A session cannot register until a new connection has begun the next epoch."""
 
 
-def adopt(
-    connection: PostgreSQLConnection, me: int, previous: Collection[int]
-) -> tuple[list[tuple[int, str]], set[int]]:
-    """Transfers the claims of this consumer's ``previous`` sessions to the session ``me``, counting a return for
-    each, and deletes those sessions.
+class SessionLease:
+    """The session of the consumer ``name``, which is replaced at each reconnection. All times are monotonic."""
 
-    Returns the id and lane of each claim, oldest first, and the sessions that remain because the server has not ended
-    their last transaction yet.
-    """
-    with connection.round_trip() as trip:
-        deleted = [session for (session,) in trip.execute(_DELETE_OWN, (list(previous),)).fetchall()]
-        adopted = trip.execute(_ADOPT, (deleted, me))
-        remaining = trip.execute(_EXISTING, (list(previous),))
-    claims = [(claim, lane) for *_, claim, lane in sorted(adopted.fetchall())]
-    return claims, {session for (session,) in remaining.fetchall()}
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.session = 0
+        self.epoch = ""
+        self.previous: set[int] = set()  # this consumer's earlier sessions, which may still hold claims
+        self.confirmed_at = 0.0  # when the server last confirmed the session
+        self.keys_from = 0.0  # when it may claim events of ordered and limited queues
+        self.removal_timer = Timer()  # when it may remove dead sessions
+        self._registration: PostgreSQLRegistration | None = None
+        self._renewal_timer = Timer()
+        self._polled_at = 0.0
+
+    def begin(self, registration: PostgreSQLRegistration, began: float) -> bool:
+        """Changes to the session that was registered at ``began``. Returns whether the database may have been reset
+        since the previous one."""
+        now = time.monotonic()
+        was_reset = False
+        if self._registration is not None:
+            self.removal_timer.at = now + RENEWAL_GRACE  # the others have probably lost their connections too
+            was_reset = not registration.continues(self._registration)
+        if was_reset:
+            self.previous.clear()  # other consumers may have these ids now
+        self._registration = registration
+        self.session = registration.session
+        self.epoch = str(registration.epoch)
+        self.keys_from = now + registration.keys_in
+        self.confirmed_at = self._polled_at = began
+        self._renewal_timer.at = began + RENEW_INTERVAL
+        return was_reset
+
+    def renew(self, connection: PostgreSQLConnection, now: float) -> None:
+        """Renews the lease if that is due. Each poll calls it."""
+        if self._renewal_timer.is_due(now):
+            connection.execute(RENEW_LEASE, (self.session, LEASE))
+            self._renewal_timer.at = now + RENEW_INTERVAL
+        if now >= self._polled_at + LEASE - RENEW_INTERVAL:
+            # A table may have been locked. Then the other sessions could not renew their leases either.
+            self.removal_timer.at = now + RENEWAL_GRACE
+        self._polled_at = now
+
+    def adopt(self, connection: PostgreSQLConnection) -> list[tuple[int, str]]:
+        """Takes over the claims of the ``previous`` sessions, counting a return for each, and deletes those sessions.
+        One remains if the server has not ended its last transaction yet. Returns the id and lane of each claim,
+        oldest first."""
+        with connection.round_trip() as trip:
+            deleted = [session for (session,) in trip.execute(_DELETE_OWN, (list(self.previous),)).fetchall()]
+            adopted = trip.execute(_ADOPT, (deleted, self.session))
+            remaining = trip.execute(_EXISTING, (list(self.previous),))
+        claims = [(claim, lane) for *_, claim, lane in sorted(adopted.fetchall())]
+        self.previous = {session for (session,) in remaining.fetchall()}
+        return claims
 
 
 def remove_dead(connection: PostgreSQLConnection, me: int = 0) -> set[str]:
     """Releases the claims of sessions that are dead or hang, and deletes the sessions that then hold nothing. Returns
     the lanes of the released events. ``me``: the session that has this connection."""
-    if not (connection.execute(_DEAD_NEAR, (me,)) if me else connection.execute(_DEAD)):
+    if me:
+        suspects = connection.execute(_DEAD_NEAR, (me,))
+    else:
+        suspects = connection.execute(_DEAD)
+    if not suspects:
         return set()
     with connection.round_trip() as trip:
         rows = trip.execute(_DISCONNECT, (me, epoch.RECONNECT_GRACE)).fetchall()

@@ -1,14 +1,29 @@
-"""The statements with which a session finds out what other processes have changed. It runs them every second.
+"""The statements with which a session finds out what other processes have changed, and when it runs them.
 
 Their cost follows the events that have arrived since the previous poll, and not the number of subscriptions."""
 
+import random
+import time
+from collections.abc import Mapping
 from typing import Final
 
 from .claims import late_events
+from .connection import PostgreSQLConnection
 from .late_commits import late_rows
+from .link import ListeningLink
 from .liveness import IS_REGISTERED
+from .notification_rate import NotificationRate
 from .schema import NOW
+from .timer import Timer
+from .turn import PostgreSQLSubscription
 
+POLL_INTERVAL: Final = 1.0
+FAST_POLL_INTERVAL: Final = 0.1
+"""The poll interval without notifications: during a flood (see ``notification_rate``), and while busy behind a
+pooler."""
+POLL_SHARE: Final = 0.1
+"""Behind a pooler, the poll interval is this share of the time for which the session has held no event, within the
+two limits above."""
 ARRIVALS_PER_QUEUE: Final = 20
 """If more new events than this are waiting for each subscribed queue, it is cheaper to look at every lane."""
 
@@ -78,3 +93,57 @@ DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
     SELECT seq FROM postroom.questions WHERE session = $1 FOR UPDATE SKIP LOCKED))
 RETURNING seq, asker, expires, queue, event, how
 """
+
+
+class PollTimer(Timer):
+    """The time of a session's next poll, which depends on whether its ``link`` receives notifications."""
+
+    def __init__(self, link: ListeningLink) -> None:
+        super().__init__()
+        self._link = link
+        self._phase = random.uniform(0, FAST_POLL_INTERVAL)  # Sessions take turns instead of polling together.
+        self._busy_at = time.monotonic()  # when the session last held an event
+
+    def restart(self, now: float) -> None:
+        self.at = self._next_poll(now)
+
+    def on_busy(self, now: float) -> None:
+        """Reports that a session behind a pooler holds events."""
+        self._busy_at = now
+        self.bring_forward(self._next_poll(now))
+
+    def _next_poll(self, now: float) -> float:
+        """Returns when the first poll after ``now`` is due."""
+        if self._link.listening:
+            return now + POLL_INTERVAL
+        interval = FAST_POLL_INTERVAL
+        if not self._link.can_listen:
+            idle_seconds = now - self._busy_at
+            interval = max(FAST_POLL_INTERVAL, min(idle_seconds * POLL_SHARE, POLL_INTERVAL))
+        return now + interval - (now + self._phase) % FAST_POLL_INTERVAL
+
+
+class SubscriberRanks:
+    """Keeps a session's rank among the subscribers of each queue up to date, and tells ``flood`` their number."""
+
+    def __init__(self, subscriptions: Mapping[str, PostgreSQLSubscription], flood: NotificationRate) -> None:
+        self.fleet: int | None = None  # changes whenever a session comes or goes
+        self.stale: set[str] = set()  # the queues whose subscribers the next poll counts again
+        self._subscriptions = subscriptions
+        self._flood = flood
+
+    def update(self, connection: PostgreSQLConnection, session: int, fleet: int) -> None:
+        """Updates the session's rank in the queues whose subscribers may have changed."""
+        known = self._subscriptions
+        if fleet != self.fleet:
+            self.fleet = fleet
+            self.stale.update(known)
+        stale = {known[queue].name: known[queue] for queue in self.stale if queue in known}
+        if stale:
+            for name, rank, sessions in connection.execute(RANKS, (session, list(stale))):
+                stale[name].rank = rank
+                stale[name].sessions = sessions
+        for subscription in stale.values():
+            subscribers = subscription.sessions if subscription.prefetch else None
+            self._flood.count_subscribers(subscription.queue, subscribers)
+        self.stale.clear()

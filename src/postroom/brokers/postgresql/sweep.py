@@ -7,14 +7,17 @@ sweep checks the invariant itself, so it also repairs causes that nobody has tho
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from psycopg import errors
 
+from postroom.brokers.lines.subscription import KeyedSubscription
+
 from . import claims, sequences
 from .connection import PostgreSQLConnection
 from .lanes import queue_of
+from .timer import Timer
 
 log = logging.getLogger("postroom.postgresql")
 
@@ -24,6 +27,11 @@ SHARE: Final = 0.01
 """The maximum share of its time that a session spends sweeping."""
 TIMEOUT: Final = "1s"
 """The statement timeout of a sweep, which may have to read past millions of dead rows during a long transaction."""
+
+_REPAIRED: Final = (
+    "jobs of %s were hidden from the workers, for example after a partial restore of the database. "
+    "Postroom has repaired the queue, and they are ready again"
+)
 
 _CLAIMED: Final = """
 SELECT unnest(seqs) FROM postroom.claims c
@@ -84,10 +92,11 @@ UPDATE postroom.positions SET seen = pg_current_snapshot() WHERE (lane, place) I
 
 
 class Sweep:
-    """The periodic sweep of one session. ``due``: when it should run next, by ``time.monotonic``."""
+    """The periodic sweep of one session. Call ``run`` when ``timer`` is due."""
 
     def __init__(self) -> None:
-        self.due = 0.0
+        self.timer = Timer()
+        self._incomplete: dict[str, object] = {}  # the states of the lines that the last sweep has doubted
 
     def run(self, connection: PostgreSQLConnection, is_mine: Callable[[str], bool]) -> set[str]:
         """Makes the unreachable events of the selected lanes ready, advances lagging sequences, and schedules the
@@ -105,17 +114,25 @@ class Sweep:
             return set()
         finally:
             now = time.monotonic()
-            self.due = now + max(INTERVAL, (now - began) / SHARE)
+            self.timer.at = now + max(INTERVAL, (now - began) / SHARE)
         ready = {lane for (lane,) in waiting.fetchall()}
         for lane, number in broken.fetchall():
             _repair(connection, lane)
             ready.add(lane)
-            text = (
-                "%d jobs of %s were hidden from the workers, for example after a partial restore of the database. "
-                "Postroom has repaired the queue, and they are ready again"
-            )
+            text = "%d " + _REPAIRED
             log.warning(text, number, queue_of(lane))
         return ready
+
+    def rebuild_incomplete_lines(self, queues: Mapping[str, KeyedSubscription]) -> None:
+        """Takes the queues that have events although their lines are empty. If nothing has changed since the previous
+        sweep found that too, the lines have missed these events."""
+        previous = self._incomplete
+        self._incomplete = {queue: keyed.last_state for queue, keyed in queues.items()}
+        for queue, keyed in queues.items():
+            if previous.get(queue) == self._incomplete[queue]:
+                log.warning(_REPAIRED, queue)
+                keyed.store.discard()
+            keyed.on_arrived()
 
 
 def unreachable(connection: PostgreSQLConnection) -> dict[str, int]:
