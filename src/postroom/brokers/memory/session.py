@@ -208,10 +208,10 @@ class MemorySession(HoldingSession):
     def key_backlog(self, queue: str) -> KeyBacklog | None:
         if queue not in self.keyed:
             return None
-        return self.keyed[queue].backlog
+        return self.keyed[queue].last_round.backlog
 
     def queues_with_key_backlog(self) -> list[str]:
-        return [queue for queue, keyed in self.keyed.items() if keyed.backlog.waiting]
+        return [queue for queue, keyed in self.keyed.items() if keyed.last_round.backlog.waiting]
 
     async def owed(self, queue: str) -> int:
         return 0  # Deliveries never stall: they arrive in the loop's next iteration.
@@ -280,7 +280,7 @@ class MemorySession(HoldingSession):
     def _set_timer(self, queues: Iterable[MemoryQueue]) -> None:
         """Wakes the session when the next delayed event is due, a hold ends, or a line opens."""
         times = [queue.delayed[0].ready_at for queue in queues if queue.delayed]
-        times += [keyed.timer for keyed in self.keyed.values()]
+        times += [keyed.last_round.timer for keyed in self.keyed.values()]
         for subscription in self._subscriptions.values():
             if subscription.closed_until:
                 times.append(subscription.closed_until)
@@ -310,7 +310,7 @@ class MemorySession(HoldingSession):
             keyed.change(subscription.prefetch, subscription.keys or keyed.demand)
             keyed.on_arrived()
             deliveries += keyed.run()
-            if keyed.has_more:
+            if keyed.last_round.has_more:
                 self.wake()
         return deliveries
 

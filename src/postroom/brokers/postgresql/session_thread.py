@@ -13,6 +13,7 @@ from typing import Any, Final, cast
 
 import psycopg
 
+from postroom.brokers.lines.subscription import LinesState
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
 from postroom.brokers.tables.claims import LEASE, Pause, SessionLost
@@ -466,10 +467,11 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
 
     def _seen(self, queues: list[str]) -> tuple[list[str], list[int], list[str], list[int]]:
         """Returns the parameters of ``CHANGES`` for these queues."""
-        seen = [self.keyed[queue].last_state or (None, frozenset()) for queue in queues]
-        versions = [version or 0 for version, _ in seen]
-        subscribers = [",".join(map(str, sorted(sessions))) for _, sessions in seen]
-        return queues, versions, subscribers, [self.keyed[queue].controls_version for queue in queues]
+        outcomes = [self.keyed[queue].last_round for queue in queues]
+        states = [outcome.state or LinesState(None, frozenset()) for outcome in outcomes]
+        versions = [state.version or 0 for state in states]
+        subscribers = [",".join(map(str, sorted(state.subscribers))) for state in states]
+        return queues, versions, subscribers, [outcome.controls_version for outcome in outcomes]
 
     def _look_at_changed_lines(self, changed: set[str]) -> None:
         """Asks for a round in each queue with lines that has new events, or whose lines have ``changed``."""
@@ -479,7 +481,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
                 continue
             if not all(lane.empty for lane in subscription.lanes.values()):
                 keyed.on_arrived()
-            if queue in changed or keyed.last_state is None:
+            if queue in changed or keyed.last_round.state is None:
                 keyed.request_round()
 
     def _ask(self, row: tuple[Any, ...]) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 from psycopg import errors
 
-from postroom.brokers.lines.subscription import KeyedSubscription
+from postroom.brokers.lines.subscription import KeyedSubscription, LinesState
 
 from . import claims, sequences
 from .connection import PostgreSQLConnection
@@ -96,7 +96,7 @@ class Sweep:
 
     def __init__(self) -> None:
         self.timer = Timer()
-        self._incomplete: dict[str, object] = {}  # the states of the lines that the last sweep has doubted
+        self._incomplete: dict[str, LinesState | None] = {}  # the lines that the last sweep has doubted
 
     def run(self, connection: PostgreSQLConnection, is_mine: Callable[[str], bool]) -> set[str]:
         """Makes the unreachable events of the selected lanes ready, advances lagging sequences, and schedules the
@@ -127,7 +127,7 @@ class Sweep:
         """Takes the queues that have events although their lines are empty. If nothing has changed since the previous
         sweep found that too, the lines have missed these events."""
         previous = self._incomplete
-        self._incomplete = {queue: keyed.last_state for queue, keyed in queues.items()}
+        self._incomplete = {queue: keyed.last_round.state for queue, keyed in queues.items()}
         for queue, keyed in queues.items():
             if previous.get(queue) == self._incomplete[queue]:
                 log.warning(_REPAIRED, queue)

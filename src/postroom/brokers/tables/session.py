@@ -162,18 +162,19 @@ class TableSession(HoldingSession):
 
     def key_backlog(self, queue: str) -> KeyBacklog | None:
         keyed = self._thread.keyed.get(queue)
-        return None if keyed is None else keyed.backlog
+        return None if keyed is None else keyed.last_round.backlog
 
     def queues_with_key_backlog(self) -> list[str]:
-        return [queue for queue, keyed in self._thread.active_lines().items() if keyed.backlog.waiting]
+        return [queue for queue, keyed in self._thread.active_lines().items() if keyed.last_round.backlog.waiting]
 
     async def owed(self, queue: str) -> int:
         """Returns 1 if any event is ready that this session may claim, and otherwise 0, as also while the prefetch is
         reached or the thread is backing off."""
         if self._thread.troubled or self._counts[queue] >= self._prefetch.get(queue, 0):
             return 0
-        if (keyed := self._thread.keyed.get(queue)) is not None:
-            return int(keyed.is_owed)
+        keyed = self._thread.keyed.get(queue)
+        if keyed is not None:
+            return int(keyed.last_round.is_owed)
         return int(await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue)))
 
     async def shared(self, queue: str) -> bool:
