@@ -11,7 +11,7 @@ from postroom import Queue
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
-from postroom.core.history import recorder
+from postroom.core.history import recorder, writer
 from postroom.core.history.attempt import CUT_OFF
 from postroom.core.history.store import HistoryStore
 from postroom.core.runtime.runtime import settings
@@ -135,7 +135,7 @@ def delivery(id):
 @pytest.mark.medium
 @pytest.mark.parametrize("limit", ["MAX_BUFFERED", "MAX_UNWRITTEN"])
 def test_a_store_that_is_away_blocks_nothing_and_the_overflow_is_a_gap(stage, monkeypatch, limit):  # noqa: F811
-    monkeypatch.setattr(recorder, limit, 4000)
+    monkeypatch.setattr(writer, limit, 4000)
     monkeypatch.setattr(recorder, "WRITE_INTERVAL", 0.001)
     store, back, tried = store_at(stage), threading.Event(), threading.Semaphore(0)
     append = store.append

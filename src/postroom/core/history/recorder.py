@@ -8,7 +8,6 @@ import os
 import socket
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
@@ -18,16 +17,15 @@ from msgspec import Struct
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole, role_by_name
-from postroom.base.wire.message import new_id
 from postroom.base.wire.steps import StepReport, base_name
-from postroom.brokers.segments import GapRow, Segment
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
 
 from .attempt import LogLine, RecordedAttempt, storable
 from .details import MAX_ID_CALL_BYTES, NO_DETAILS, DetailRule, call_headers
 from .log_tail import latest_lines
-from .store import PENDING_SECONDS, HistoryStore
+from .store import HistoryStore
+from .writer import AttemptBuffer, HistoryWriter, OwnGapState
 
 log = logging.getLogger("postroom")
 
@@ -37,11 +35,8 @@ MAINTENANCE_INTERVAL: Final = 20.0
 IDLE_MAINTENANCE_INTERVAL: Final = 300.0
 MAX_RETRY_INTERVALS: Final = 10  # times ``WRITE_INTERVAL``, between writes that fail
 WARNING_INTERVAL: Final = 600.0
-MAX_BUFFERED: Final = 64_000_000  # bytes of attempts that are not yet packed
-MAX_UNWRITTEN: Final = 16_000_000  # bytes of segments that are kept while the store is unavailable
 ATTEMPT_BYTES: Final = 400  # about what an attempt without details takes in memory
 _LOG_LINE_BYTES: Final = 100  # about what a log line takes in memory, besides its text
-_WRITE_BYTES: Final = 500  # about what a pending write takes in memory, besides its segments
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 8000
 MAX_PAYLOAD_BYTES: Final = 64_000  # a longer payload is cut
@@ -61,10 +56,14 @@ class RecordOptions(Struct, frozen=True):
 _DEFAULT_OPTIONS: Final = RecordOptions()
 
 
+class _Annotation(Struct):
+    event: Delivery
+    report: StepReport
+
+
 class HistoryRecorder:
     """Writes attempts to ``store`` about once a second. What does not fit into its buffers is lost, and stored as a
-    gap. Each write also moves the consumer's own gap, which begins where its written attempts end. That gap remains
-    if the consumer is killed.
+    gap.
 
     One thread calls ``record``, ``annotate`` and ``logged``, which never block. Without ``has_thread``, only
     ``close`` writes."""
@@ -74,21 +73,12 @@ class HistoryRecorder:
     ) -> None:
         self.queues = queues
         self.release = release
-        self._store = store
-        self._id = new_id()
         self._host = storable(socket.gethostname())
         self._pid = os.getpid()
         self._lines: dict[tuple[str, str], list[LogLine]] = {}
-        self._annotation: tuple[Delivery, StepReport] | None = None
-        # Each counter has one thread that changes it, and a deque is thread-safe, so ``record`` needs no lock.
-        self._buffer: deque[tuple[list[RecordedAttempt], int]] = deque()
-        self._added_bytes = self._taken_bytes = self._written_bytes = 0
-        self._refused = self._reported_refusals = 0  # calls of ``record`` that found the buffer full
-        self._began = self._packed_until = time.time()
-        self._written_until = 0.0
-        self._unwritten: deque[tuple[list[Segment], GapRow]] = deque()
-        self._lost: GapRow | None = None
-        self._bytes_since_maintenance = 0
+        self._annotation: _Annotation | None = None
+        self._buffer = AttemptBuffer()
+        self._writer = HistoryWriter(store, self._buffer, lambda: self.queues, self._read_payload)
         self._warn_at = 0.0
         self._wake = threading.Event()
         self._stopping = False
@@ -144,25 +134,20 @@ class HistoryRecorder:
             attempts.append(attempt)
         annotation = self._annotation
         self._annotation = None
-        if annotation is not None and annotation[0] is events[0]:
+        if annotation is not None and annotation.event is events[0]:
             attempt = attempts[0]
-            report = annotation[1]
+            report = annotation.report
             attempt.step = report.step
             attempt.ending = report.ending
             attempt.timeline = report.timeline
             size += sum(ATTEMPT_BYTES + len(row.error) for step in report.timeline for row in (step, *step.parts))
-        buffered = self._added_bytes - self._taken_bytes + size
-        if buffered > MAX_BUFFERED:
-            self._refused += 1
-            return
-        self._added_bytes += size
-        self._buffer.append((attempts, size))
-        if buffered > MAX_BUFFERED // 4:
+        should_write = self._buffer.add(attempts, size)
+        if should_write:
             self._wake.set()
 
     def annotate(self, event: Delivery, report: StepReport) -> None:
         """Adds a flow's report to the attempt of this event, which must be the next that is recorded."""
-        self._annotation = event, report
+        self._annotation = _Annotation(event, report)
 
     def logged(self, queue: str, event_id: str, lines: list[LogLine]) -> None:
         """Keeps the latest log lines of a running event until its attempt is recorded. Beyond ``MAX_LOGGING`` events,
@@ -176,7 +161,7 @@ class HistoryRecorder:
         return self._lines.get((queue, event_id), [])
 
     def progress(self) -> HistoryProgress:
-        return HistoryProgress(self._added_bytes, self._written_bytes)
+        return HistoryProgress(self._buffer.added_bytes, self._writer.written_bytes)
 
     def close(self, seconds: float) -> None:
         """Tells the thread to write what is buffered and end, and waits up to ``seconds`` for it."""
@@ -193,74 +178,28 @@ class HistoryRecorder:
         retry_at = 0.0
         failures = 0
         while True:
-            is_last = self._stopping
-            now = time.monotonic()
-            if self._buffer or self._refused > self._reported_refusals or is_last or now >= idle_until:
-                idle_until = now + IDLE_INTERVAL
-                self._try(partial(self._pack, is_last))
-            if now >= retry_at or is_last:
-                failures = 0 if self._try(self._write) else min(failures + 1, MAX_RETRY_INTERVALS)
-                retry_at = now + failures * WRITE_INTERVAL
-            if is_last:
+            if self._stopping:
+                self._try(partial(self._writer.pack, OwnGapState.CLOSED))
+                self._try(self._writer.write)
                 return
-            if self._bytes_since_maintenance or failures:  # a write may have failed for lack of room
+            now = time.monotonic()
+            if self._buffer.has_news or now >= idle_until:
+                idle_until = now + IDLE_INTERVAL
+                self._try(partial(self._writer.pack, OwnGapState.PENDING))
+            if now >= retry_at:
+                has_written = self._try(self._writer.write)
+                if has_written:
+                    failures = 0
+                else:
+                    failures = min(failures + 1, MAX_RETRY_INTERVALS)
+                retry_at = now + failures * WRITE_INTERVAL
+            if self._writer.bytes_since_maintenance or failures:  # a write may have failed for lack of room
                 maintain_at = min(maintain_at, now + MAINTENANCE_INTERVAL)
             if now >= maintain_at:
                 maintain_at = now + IDLE_MAINTENANCE_INTERVAL
-                self._try(self._maintain)
+                self._try(self._writer.maintain)
             self._wake.wait(WRITE_INTERVAL)
             self._wake.clear()
-
-    def _pack(self, is_last: bool) -> None:
-        """Packs the buffered attempts into pending writes, each with the consumer's gap as it is after that write.
-        ``is_last`` closes that gap. Drops the oldest writes beyond ``MAX_UNWRITTEN``, and records all losses as a
-        gap."""
-        since = self._packed_until
-        refused = self._refused
-        now = max(time.time(), since + 0.001)
-        attempts: list[RecordedAttempt] = []
-        for _ in range(len(self._buffer)):
-            batch, size = self._buffer.popleft()
-            self._taken_bytes += size
-            attempts += batch
-        if refused > self._reported_refusals:
-            self._reported_refusals = refused
-            self._record_loss(since, now, "they finish faster than they can be written")
-        try:
-            for attempt in attempts:
-                if attempt.payload is not None:
-                    self._read_payload(attempt)
-            segments = self._store.pack(attempts)
-        except Exception as error:  # noqa: BLE001 - that is our bug, but the gap must be recorded
-            segments = []
-            self._record_loss(since, now, repr(error))
-        writes: list[list[Segment]] = [[]]
-        # One write takes about 2% of the history's size, and at most about 1 MB.
-        bytes_per_write = min(self._store.options.size // 50, 1_000_000)
-        room = bytes_per_write
-        for segment in segments:
-            if room <= 0:
-                writes.append([])
-                room = bytes_per_write
-            writes[-1].append(segment)
-            room -= segment.size
-        queues = " ".join(self.queues)
-        # A write is recognised by the start of its gap. So all but the last move that start by a part of a
-        # millisecond, which leaves the gap open for the attempts that are still unwritten.
-        for number, write in enumerate(writes[:-1], 1):
-            gap_start = since + (min(now, since + 0.001) - since) * number / len(writes)
-            self._unwritten.append((write, GapRow(self._id, gap_start, now, "pending", queues)))
-        own_gap = GapRow(self._id, now, now, "" if is_last else "pending", queues)
-        self._unwritten.append((writes[-1], own_gap))
-        self._packed_until = now
-        excess = (
-            sum(_WRITE_BYTES + sum(segment.size for segment in write) for write, _ in self._unwritten) - MAX_UNWRITTEN
-        )
-        while excess > 0:
-            dropped, _ = self._unwritten.popleft()
-            excess -= _WRITE_BYTES + sum(segment.size for segment in dropped)
-            for segment in dropped:
-                self._record_loss(segment.first, segment.last, "the history has been unavailable for too long")
 
     def _read_payload(self, attempt: RecordedAttempt) -> None:
         rule = self.queues.get(attempt.queue, _DEFAULT_OPTIONS).rule_for(attempt.name)
@@ -274,45 +213,6 @@ class HistoryRecorder:
         keeps_payload = rule.keeps_all_of(attempt) or is_call_of_ids
         attempt.payload = body[:MAX_PAYLOAD_BYTES] if keeps_payload else None
         attempt.headers = kept_headers if attempt.payload == original_body else None
-
-    def _record_loss(self, since: float, until: float, reason: str) -> None:
-        gap = self._lost
-        if gap is None:
-            log.warning(
-                "the history lacks some attempts of this worker, because %s. The jobs are not affected, but "
-                "searches will miss these attempts",
-                reason,
-            )
-            gap = self._lost = GapRow(new_id(), since, until, "overflow", " ".join(self.queues))
-        gap.since = min(gap.since, since)
-        gap.until = max(gap.until, until)
-
-    def _write(self) -> None:
-        while self._unwritten:
-            segments, own_gap = self._unwritten[0]
-            own_gap.until = time.time() + PENDING_SECONDS  # after an outage, it must cover the writes that follow
-            # The store ignores a write that it has seen before. So the gap of lost attempts is sent with every
-            # pending write, because only the last one is certainly new.
-            lost_gaps = [self._lost] if self._lost is not None else []
-            stored_until = self._store.append(segments, [own_gap, *lost_gaps])
-            self._unwritten.popleft()
-            if not self._unwritten:
-                self._lost = None
-            written_until = self._written_until
-            self._written_until = own_gap.since
-            if stored_until < written_until:  # after a failover, for example
-                self._record_loss(
-                    max(stored_until, self._began), written_until, "its database has lost the latest writes"
-                )
-                self._pack(is_last=not own_gap.kind)
-            self._bytes_since_maintenance += sum(segment.size for segment in segments)
-            if self._bytes_since_maintenance > self._store.options.size // 20:  # 5% of the history is new
-                self._maintain()
-        self._written_bytes = self._taken_bytes
-
-    def _maintain(self) -> None:
-        self._bytes_since_maintenance = 0
-        self._store.maintain()
 
     def _try(self, act: Callable[[], None]) -> bool:
         """Calls ``act``, and returns whether it has succeeded. An exception is logged, at most once in
