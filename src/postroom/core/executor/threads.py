@@ -71,7 +71,10 @@ class ThreadPool:
         self._pending_for_main: deque[QueueThreads] = deque()
 
     def add(self, thread: OwnThread) -> HandlerThread:
-        slot = self._free_slots.pop() if self._free_slots else Slot(self._scoreboard)
+        if self._free_slots:
+            slot = self._free_slots.pop()
+        else:
+            slot = Slot(self._scoreboard)
         self.threads.append(HandlerThread(thread, slot))
         return self.threads[-1]
 
@@ -95,9 +98,11 @@ class ThreadPool:
             del self._idle[thread]
         elif self._started == self._limit:
             self._pending.append(queue)
-        elif (thread := self._start_thread()) is None:
-            self._pending.append(queue)
-            self._on_refusal()
+        else:
+            thread = self._start_thread()
+            if thread is None:
+                self._pending.append(queue)
+                self._on_refusal()
         return thread
 
     def retry_starts(self) -> bool:
@@ -115,7 +120,10 @@ class ThreadPool:
         try:
             thread = OwnThread(f"postroom-{next(self._numbers)}", self._retire)
         except RuntimeError:
-            return self._idle.popitem()[0] if self._idle else None
+            if not self._idle:
+                return None
+            idle_thread, _ = self._idle.popitem()
+            return idle_thread
         self._started += 1
         return self.add(thread)
 
@@ -260,12 +268,15 @@ class QueueThreads:
             try:
                 work = waiting.popleft()
             except IndexError:
-                if self._leave(thread, None):
+                has_left = self._leave(thread, None)
+                if has_left:
                     return
                 continue
             # This is checked after the work is taken, because ``put`` lowers the slots before it adds events.
-            if self._active > report.slots and self._leave(thread, work):
-                return
+            if self._active > report.slots:
+                has_left = self._leave(thread, work)
+                if has_left:
+                    return
             if not thread.is_usable:
                 waiting.appendleft(work)
                 self._replace_executor()
@@ -278,8 +289,10 @@ class QueueThreads:
             else:
                 consume_one(report, work, slot, idle=not waiting)
             self._clean_up()
-            if slot.was_interrupted and self._abandon(thread):
-                return
+            if slot.was_interrupted:
+                is_replaced = self._abandon(thread)
+                if is_replaced:
+                    return
 
     def _abandon(self, thread: HandlerThread) -> bool:
         """Takes the calling thread out of use after an interruption. Returns whether another has taken its place.
