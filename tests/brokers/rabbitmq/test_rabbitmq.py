@@ -66,7 +66,8 @@ async def eventually(condition: Callable[[], bool]) -> None:
 def test_headers_travel_as_they_are() -> None:
     headers: Headers = {"a": "ä", "b": True, "c": -(2**63), "d": 1.25, "e": "x" * 70_000, "": 0}
     sent = Message("id", b"[]", headers, 1795507347.25)
-    received, returns, _ = messages.decode(messages.encode(sent), sent.body)
+    decoded = messages.decode(messages.encode(sent), sent.body)
+    received, returns = decoded.message, decoded.returns
     assert (received, returns) == (sent, 0)
     assert {name: type(value) for name, value in received.headers.items()} == {
         name: type(value) for name, value in headers.items()
@@ -85,7 +86,8 @@ def test_foreign_properties_become_what_headers_may_be() -> None:
         "x-own": "kept",
     }
     properties = pika.BasicProperties(headers=table, priority=3, correlation_id="c", reply_to="r", expiration="5000")
-    received, returns, _ = messages.decode(b"".join(properties.encode()), b"")
+    decoded = messages.decode(b"".join(properties.encode()), b"")
+    received, returns = decoded.message, decoded.returns
     asked = {"postroom-correlation-id": "c", "postroom-reply-to": "r"}
     assert received.headers == {"text": "t", "x-own": "kept", **asked}
     assert returns == 3
@@ -98,7 +100,8 @@ def test_foreign_properties_become_what_headers_may_be() -> None:
     "garbage", [b"", b"\xff\xff", b"\x20\x00\xff\xff\xff\xff", b"\x20\x00\x00\x00\x00\x03\x01aZ"]
 )
 def test_properties_that_make_no_sense_count_as_absent(garbage: bytes) -> None:
-    received, returns, _ = messages.decode(garbage, b"body")
+    decoded = messages.decode(garbage, b"body")
+    received, returns = decoded.message, decoded.returns
     assert (received.headers, received.body, returns) == ({}, b"body", 0)
 
 
@@ -110,7 +113,7 @@ def test_what_amqp_cannot_carry_is_refused_with_a_reason() -> None:
     with pytest.raises(ValueError, match="headers take"):
         messages.encode(message(a="x" * 200_000))
     shortened = messages.encode_shortened(message(), {"a": "x" * 200_000, "b": "y"})
-    assert messages.decode(shortened, b"")[0].headers["b"] == "y"
+    assert messages.decode(shortened, b"").message.headers["b"] == "y"
 
 
 @pytest.mark.medium
@@ -125,7 +128,7 @@ def test_a_burial_is_not_stopped_by_a_strangers_headers() -> None:
     strange: dict[str, str | int | float | bool] = {f"h{number}": "x" * 20 for number in range(10_000)}
     message = Message("id", b"{}", strange, 0.0)
     encoded = messages.encode_shortened(message, {**strange, "postroom-reason": "y" * 200_000})
-    kept, _, _ = messages.decode(encoded, b"{}")
+    kept = messages.decode(encoded, b"{}").message
     assert str(kept.headers["postroom-reason"]).startswith("yyy")
 
 

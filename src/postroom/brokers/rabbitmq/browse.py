@@ -57,10 +57,13 @@ class BrowsedEvent(Struct, gc=False):
 
 
 def seen(page: Sequence[Delivered]) -> list[BrowsedEvent]:
-    return [
-        BrowsedEvent(tag, key, properties, bool(redelivered), *messages.decode(properties, body))
-        for tag, properties, body, key, redelivered, _ in page
-    ]
+    events = []
+    for tag, properties, body, key, redelivered, _ in page:
+        decoded = messages.decode(properties, body)
+        events.append(
+            BrowsedEvent(tag, key, properties, bool(redelivered), decoded.message, decoded.returns, decoded.named)
+        )
+    return events
 
 
 Judge = Callable[[list[BrowsedEvent]], Awaitable[Sequence[SweepAction]]]

@@ -168,7 +168,7 @@ class ConfirmChannel:
 
     def _on_return(self, method: Any, properties: bytes) -> None:
         # A basic.return has no delivery tag. It precedes the message's confirm, which then means "unroutable".
-        event_id = messages.decode(properties, b"")[0].id
+        event_id = messages.decode(properties, b"").message.id
         for message in list(self._open.values()):
             has_id_and_key = message.id == event_id and message.key == method.routing_key
             exchange = self.channel.connection.names.full(message.exchange)

@@ -129,7 +129,7 @@ async def listen(
 
     def on_messages(delivered: list[Delivered]) -> None:
         for _, properties, body, key, *_ in delivered:
-            address = h.text(messages.decode(properties, body)[0].headers, h.REPLY_TO)
+            address = h.text(messages.decode(properties, body).message.headers, h.REPLY_TO)
             if key == absences.ROUTING_KEY.encode():
                 on_absences(body, address)
             else:

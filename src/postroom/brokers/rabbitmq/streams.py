@@ -183,10 +183,11 @@ def entries(browser: QueueBrowser, page: list[Delivered]) -> list[Entry]:
 
 def _entry(delivered: Delivered) -> Entry:
     _, properties, body, *_ = delivered
-    message, _, named = messages.decode(properties, body)
+    decoded = messages.decode(properties, body)
+    message = decoded.message
     offset = message.headers.pop(OFFSET)
     assert isinstance(offset, int)
-    if not named:  # each reader would give it another id
+    if not decoded.named:  # each reader would give it another id
         message.id = f"at-{offset}"
     return Entry(offset, message)
 

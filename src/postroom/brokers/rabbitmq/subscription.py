@@ -346,8 +346,9 @@ class RabbitMQSubscription:
         for tag, properties, body, key, redelivered, consumer in delivered:
             window = urgent_window if consumer in urgent_window.prefetches else main_window
             window.received[tag] = consumer
-            message, count, named = messages.decode(properties, body)
-            delivery = Delivery(self.events_of, message, count, Tag(self, channel, tag, count), named=named)
+            decoded = messages.decode(properties, body)
+            message, count = decoded.message, decoded.returns
+            delivery = Delivery(self.events_of, message, count, Tag(self, channel, tag, count), named=decoded.named)
             # A delayed event's routing key begins with a digit and a dot for each delay queue.
             if len(key) > 2 * delays.RUNGS and (due := due_times.if_early(key, properties, message)):
                 self._session.wait_again(delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties))

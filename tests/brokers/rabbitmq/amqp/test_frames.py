@@ -202,7 +202,7 @@ def test_interleaved_messages_are_decoded(channels: tuple[int, ...]) -> None:
 @given(properties=foreign | plain)
 def test_properties_are_read_as_pika_reads_them(properties: bytes) -> None:
     read = _properties(properties)
-    received, _, _ = messages.decode(properties, b"")
+    received = messages.decode(properties, b"").message
     assert received.id == read.message_id or (not read.message_id and len(received.id) == 26)
     ours = {name: value for name, value in (read.headers or {}).items() if name != messages.PUBLISHED}
     assert received.headers == ours
@@ -231,16 +231,16 @@ def test_whatever_arrives_can_be_buried(
     flags = 1 << 13 | 1 << 10 | 1 << 9 | 1 << 7
     headers = struct.pack(">HI", flags, len(fields)) + fields
     properties = headers + field(correlation) + field(reply_to) + field(identity)
-    received, _, _ = messages.decode(properties, b"")
-    again, _, _ = messages.decode(messages.encode_shortened(received, received.headers), b"")
+    received = messages.decode(properties, b"").message
+    again = messages.decode(messages.encode_shortened(received, received.headers), b"").message
     assert again.id == received.id
     letter = make_burial(received.headers, "the reason", "", Moment(0.0, "host", 0.0))
-    assert messages.decode(messages.encode_shortened(received, letter.headers), b"")[0].headers[h.REASON]
+    assert messages.decode(messages.encode_shortened(received, letter.headers), b"").message.headers[h.REASON]
 
 
 def test_ids_that_are_not_utf8_stay_different() -> None:
     def identity(text: bytes) -> str:
-        return messages.decode(struct.pack(">HB", 1 << 7, len(text)) + text, b"")[0].id
+        return messages.decode(struct.pack(">HB", 1 << 7, len(text)) + text, b"").message.id
 
     assert identity(b"caf\xe9") == "caf\\xe9"
     long = [b"\xff" * 254 + last for last in (b"a", b"b", b"\xff")]
