@@ -22,7 +22,7 @@ from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.rabbitmq import delays, unroutable
+from postroom.brokers.rabbitmq import delays, old_data
 from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection, Channel
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
@@ -173,7 +173,7 @@ def test_a_restricted_account_leaves_freeing_the_delay_queues_to_others(
     accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each worker would read all delayed events, again and again."""
-    monkeypatch.setattr(unroutable, "START_DELAY", 0.01)
+    monkeypatch.setattr(old_data, "START_DELAY", 0.01)
     deploy, worker = (RabbitMQBroker(accounts.url(f"shop-{name}"), None) for name in ("deploy", "worker"))
     deploy.publish("plain", [message()], 3600, 30)
 
@@ -182,7 +182,7 @@ def test_a_restricted_account_leaves_freeing_the_delay_queues_to_others(
 
     async def free(connection: AMQPConnection) -> bool:
         async with asyncio.timeout(TIMEOUT):
-            await unroutable.free_stuck(worker._connect)
+            await old_data.free_stuck(worker._connect)
         return await delays.is_free(connection)
 
     deploy._request(delete_mark)

@@ -13,7 +13,7 @@ import pytest
 
 from postroom.base.policy.checks import CheckState
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.rabbitmq import delays, unroutable
+from postroom.brokers.rabbitmq import delays, old_data, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection, Channel
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
@@ -67,8 +67,8 @@ def broker(url: str) -> Iterator[RabbitMQBroker]:
 def start(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], Consumer]]:
     """Starts a consumer that looks often for what it can bring back or free."""
     monkeypatch.setattr(unroutable, "CHECK_INTERVAL", 0.2)
-    monkeypatch.setattr(unroutable, "START_DELAY", 0.1)
-    monkeypatch.setattr(unroutable, "DEAD_LETTER_RETRY", 2.0)
+    monkeypatch.setattr(old_data, "START_DELAY", 0.1)
+    monkeypatch.setattr(old_data, "DEAD_LETTER_RETRY", 2.0)
     started: list[Consumer] = []
 
     def consumer() -> Consumer:
@@ -188,12 +188,12 @@ def test_what_came_only_to_the_copies_while_rabbitmq_started_is_not_lost(
     """It hands out what is due before it has the bindings of all queues."""
     broker.publish("good", messages(1), 1, 30)
     eventually(lambda: broker.figures("good").ready == 1)
-    broker._request(lambda connection: declare_all(connection, [unroutable.CAUGHT]))
+    broker._request(lambda connection: declare_all(connection, [old_data.CAUGHT]))
     (only,) = messages(1)
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         channel = connection.channel()
         channel.exchange_declare("starting", "fanout")
-        channel.queue_bind(unroutable.CAUGHT.name, "starting")
+        channel.queue_bind(old_data.CAUGHT.name, "starting")
         properties = pika.BasicProperties(message_id=only.id, delivery_mode=2)
         channel.basic_publish("starting", delays.route("good", 1)[1], b"{}", properties)
     delete(url, exchanges=(delays.FREED.name,))
@@ -222,14 +222,14 @@ def test_a_program_may_end_while_it_frees_them(
     broker: RabbitMQBroker, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Python has nothing to complain about, and no copies pile up if no other program goes on."""
-    monkeypatch.setattr(unroutable, "START_DELAY", 0.01)
+    monkeypatch.setattr(old_data, "START_DELAY", 0.01)
     call, bound = Channel.call, threading.Event()
 
     async def slow_unbind(channel: Channel, name: str, **arguments: Any) -> Any:
         if name == "queue_unbind":
             await asyncio.sleep(0.1)  # as when the reply to an earlier call is still awaited
         reply = await call(channel, name, **arguments)
-        if name == "queue_bind" and arguments["queue"] == unroutable.CAUGHT.name:
+        if name == "queue_bind" and arguments["queue"] == old_data.CAUGHT.name:
             bound.set()
         return reply
 
@@ -265,4 +265,4 @@ def test_a_node_without_dead_letter_workers_is_reported_and_a_restart_frees_its_
 def caught(url: str) -> Any:
     """How many messages this queue has."""
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
-        return connection.channel().queue_declare(unroutable.CAUGHT.name, passive=True).method
+        return connection.channel().queue_declare(old_data.CAUGHT.name, passive=True).method

@@ -10,6 +10,7 @@
 - ``absences`` remembers which optional queues do not exist, so that RabbitMQ's log stays quiet.
 - ``adoption`` has what is different on a queue that another program has declared.
 - ``delays`` has the delay queues, and ``unroutable`` recovers delayed events whose queue was missing.
+  ``old_data`` frees those that release 0.1 has left in the delay queues.
 - ``due_times`` keeps delayed events from running early.
 - ``ready_events``, ``dead_letters`` and ``delayed_events`` read waiting events with ``browse`` or ``rotation``.
   ``readers`` makes them take turns.

@@ -19,7 +19,7 @@ from postroom.base.system.threads import Gate, new_lock
 from postroom.base.wire.stream import is_stream
 from postroom.errors import BrokerError, SettingsError
 
-from . import absences, delays, topology, unroutable
+from . import absences, delays, old_data, topology
 from .amqp.connection import AMQPConnection
 from .confirms import ConfirmChannel, OutgoingMessage, PublishResult
 from .connecting import CannotConnect, backoffs, log
@@ -317,7 +317,7 @@ class Sender:
         with self._lock:
             self._connection = connection
             self._write()
-        self._background.start(unroutable.free(connection, lambda _: self._connect()))
+        self._background.start(old_data.free(connection, lambda _: self._connect()))
 
     def _lose(self) -> None:
         """Resets the state after a lost connection. Sent items are settled already, and unsent ones keep waiting."""
