@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from postroom.base.wire.headers import URGENT
-from postroom.brokers.rabbitmq import control, subscription, topology
+from postroom.brokers.rabbitmq import control, topology, window
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
@@ -37,7 +37,7 @@ def takes_urgent(broker: RabbitMQBroker, queue: str) -> bool:
 @pytest.mark.medium
 def test_the_subscription_stays_while_a_consumer_is_briefly_busy(broker, queue, monkeypatch) -> None:
     """Each end would count a return for the urgent events that are on their way."""
-    monkeypatch.setattr(subscription, "BUSY_TIMEOUT", 3600)
+    monkeypatch.setattr(window, "BUSY_TIMEOUT", 3600)
     broker.publish(queue, messages(1), 0, 30)
     consumer = Consumer(broker)
     consumer.take(queue, 1)

@@ -1,9 +1,15 @@
 """Collects the acknowledgements of one channel, so that they can be sent together."""
 
+import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from .amqp import frames
+from .amqp.connection import Channel
+
+ACK_BATCH_SIZE: Final = 100  # this many acknowledgements are sent without waiting for more
+ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collected
 MAX_ACK_DELAY: Final = 0.05  # seconds that an acknowledgement waits to be sent with those of earlier deliveries
 
 
@@ -66,3 +72,58 @@ class Acks:
         for since in self._finished.values():
             return since + MAX_ACK_DELAY
         return None
+
+
+class AckSender:
+    """Decides when a subscription's acknowledgements are sent. Each one lets RabbitMQ deliver another event, so they
+    wait while ``is_holding_back`` is set, and while ``is_lowering_prefetch`` returns True."""
+
+    def __init__(self, get_channel: Callable[[], Channel | None], is_lowering_prefetch: Callable[[], bool]) -> None:
+        self._get_channel = get_channel
+        self._is_lowering_prefetch = is_lowering_prefetch
+        self._timer: asyncio.TimerHandle | None = None
+        self.reset(Acks())
+
+    def reset(self, acks: Acks) -> None:
+        """Starts afresh with the acknowledgements of the next channel."""
+        self._acks = acks
+        self.is_holding_back = False
+        self._cancel_timer()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def send_soon(self) -> None:
+        """Sends acknowledgements now if the batch is full or nothing else is in hand, and otherwise within 5 ms. Does
+        nothing while they are held back."""
+        if self.is_holding_back:
+            return
+        channel = self._get_channel()
+        if self._acks.unsent >= ACK_BATCH_SIZE or self._acks.in_hand == 0:
+            self.send()
+        elif self._timer is None and channel is not None and self._acks.unsent:
+            self._timer = channel.connection.loop.call_later(ACK_BATCH_DELAY, self.send)
+
+    def send(self) -> None:
+        """Sends the acknowledgements that are due, unless they are held back, and sets a timer for the rest."""
+        self._cancel_timer()
+        channel = self._get_channel()
+        if channel is None or not channel.open or self.is_holding_back:
+            return
+        if self._is_lowering_prefetch():
+            return  # RabbitMQ would refill the old prefetch. ``align`` lowers it, and then sends them.
+        loop = channel.connection.loop
+        self.write(channel, loop.time())
+        due = self._acks.next_due()
+        if due is not None:
+            self._timer = loop.call_at(max(due, loop.time() + ACK_BATCH_DELAY), self.send)
+
+    def write(self, channel: Channel, now: float) -> None:
+        """Writes the acknowledgements that are due at ``now``, even if they are held back."""
+        multiple_tag, single_tags = self._acks.take(now)
+        ack_frames = [] if multiple_tag is None else [frames.ack(channel.number, multiple_tag, multiple=True)]
+        ack_frames += [frames.ack(channel.number, tag) for tag in single_tags]
+        if ack_frames:
+            channel.connection.write(ack_frames)

@@ -124,7 +124,7 @@ class Shard(RabbitMQSubscription):
         shard. While the shard is paused or being given up, they stay in hand until the channel closes."""
         loop = asyncio.get_running_loop()
         self._note_inheritance(deliveries)
-        if self._leaving or self.wanted is None or self.paused is not False:
+        if self._leaving or not self.should_consume:
             self._kept += len(deliveries)
             return
         if not self._active:
@@ -226,7 +226,7 @@ class ShardShare:
     @property
     def must_join(self) -> bool:
         """Whether the next ``rebalance`` declares the shards and joins the members queue."""
-        return self._main.wanted is not None and self._main.paused is False and not (self.joined or self.unresponsive)
+        return self._main.should_consume and not (self.joined or self.unresponsive)
 
     def set_prefetch(self, prefetch: int) -> None:
         """Sets the prefetch for the shards that are taken from now on, and gives up those that have a lower one."""
@@ -239,7 +239,7 @@ class ShardShare:
         """Joins the members queue, and takes or gives up shards to reach this session's share. While it cannot join,
         it takes all shards that have no consumer. If the queue is paused or unsubscribed, it only leaves the members
         queue. Raises BrokerError."""
-        if self._main.wanted is None or self._main.paused is not False:
+        if not self._main.should_consume:
             if self._membership is not None:
                 await self._membership.close()
             return
@@ -276,7 +276,7 @@ class ShardShare:
         return taken
 
     def _take(self, shard: Shard) -> None:
-        shard.paused = self._main.paused
+        shard.pause.is_paused = self._main.pause.is_paused
         shard.wanted = self._prefetch
         self._session.realign(shard)
 

@@ -1,7 +1,7 @@
 """A session's subscription to one queue: a channel, the AMQP consumers on it, and the unsettled deliveries."""
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol
 
 from msgspec import Struct
@@ -12,19 +12,15 @@ from postroom.errors import BrokerError
 
 from . import adoption, delays, due_times, messages, returns, topology
 from .ack_timeout import CONSUMER_TIMEOUT
-from .acks import Acks
+from .acks import Acks, AckSender
 from .amqp import frames
 from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeout
 from .amqp.frames import Delivered
 from .connecting import backoffs
 from .returns import ReturnNotes
-from .window import Window, Windows
+from .window import ResizeTimer, Window, Windows
 
-ACK_BATCH_SIZE: Final = 100  # this many acknowledgements are sent without waiting for more
-ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collected
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
-BUSY_TIMEOUT: Final = 0.25  # seconds at full prefetch without progress; then other consumers get urgent events
-IDLE_TIMEOUT: Final = 1.0  # seconds without an event in hand; then the windows start afresh
 QUIET_TIMEOUT: Final = 0.05  # seconds in which the deliveries in flight arrive
 QUIET_INTERVAL: Final = 0.002  # seconds between checks whether they have
 HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
@@ -60,6 +56,41 @@ class SubscriptionOwner(Protocol):
     async def count(self, connection: AMQPConnection, queue: str) -> tuple[int, int]: ...
 
 
+class Pause:
+    """What a subscription knows about a pause of its queue."""
+
+    def __init__(self) -> None:
+        self.is_paused: bool | None = None  # not known yet
+        self.is_reported = False  # to the listener
+        self.asking = asyncio.Lock()  # keeps the checks in order
+
+
+class RetryTimer:
+    """Times the attempts to subscribe. The backoff grows with each failure in a row."""
+
+    def __init__(self) -> None:
+        self._timer: asyncio.TimerHandle | None = None
+        self._since = 0.0  # when the subscription was confirmed
+        self._backoff = backoffs(MAX_BACKOFF)
+
+    def note_success(self, now: float) -> None:
+        self._since = self._since or now
+
+    def schedule(self, attempt: Callable[[], None]) -> None:
+        """Calls ``attempt`` after the backoff, unless an attempt is already scheduled."""
+        if self._timer is not None:
+            return
+        loop = asyncio.get_running_loop()
+        if self._since and loop.time() - self._since > HEALTHY_AFTER:
+            self._backoff = backoffs(MAX_BACKOFF)
+        self._since = 0.0
+        self._timer = loop.call_later(next(self._backoff), self._run, attempt)
+
+    def _run(self, attempt: Callable[[], None]) -> None:
+        self._timer = None
+        attempt()
+
+
 class RabbitMQSubscription:
     """Consumes one queue. The session sets ``wanted`` to a prefetch, or to None to stop, and ``align`` applies it."""
 
@@ -71,21 +102,17 @@ class RabbitMQSubscription:
         self.events_of = queue  # the queue's name for the listener
         self.wanted: int | None = None
         self.windows = self.windows_class(queue)
-        self.paused: bool | None = None  # not known yet
-        self.reported_paused = False
+        self.pause = Pause()
+        self.retry = RetryTimer()
         self.form: str | None = None  # set if the queue is known to be adopted
         self._has_refused_timeout = False  # this reveals a classic queue to an account that may not declare it
-        self.asking = asyncio.Lock()  # keeps the checks for a pause in order
         self.unresponsive = ""  # a queue that has not answered, and is first probed on another connection
         self._session = session
         self._void: asyncio.Future[None] | None = None
-        self.attempt: asyncio.TimerHandle | None = None  # the next attempt to subscribe
-        self._since = 0.0  # when the subscription was confirmed
-        self._backoff = backoffs(MAX_BACKOFF)
         self._align_lock = asyncio.Lock()
         self._consumers = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._standstill: asyncio.TimerHandle | None = None  # see ``_room_changed``
+        self._ack_sender = AckSender(lambda: self._channel, self._is_lowering_prefetch)
+        self._resize_timer = ResizeTimer(self.windows, lambda: session.realign(self))
         self._channel: Channel | None = None
         self._may_not_take_urgent = False
         self._clear()
@@ -95,16 +122,14 @@ class RabbitMQSubscription:
         self.windows.clear()
         if self._may_not_take_urgent:
             self.windows.has_urgent = False
-        self._must_resize = False
-        self._holding_back = self._changes = False
+        self._resize_timer.is_due = False
+        self._resize_timer.cancel()
+        self._is_replacing_consumers = False
         self._acks = Acks()
+        self._ack_sender.reset(self._acks)
         self._unexamined: list[Delivery] = []  # these wait for ``ReturnNotes``, or behind an event that does
         self._returning: list[Delivery] = []  # ``align`` requeues these
         self._late: list[int] = []  # suspects that came after the subscription had ended
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self._cancel_standstill()
 
     def lose(self) -> Channel | None:
         """Invalidates all deliveries. Returns the channel, which the caller must close if it is still open."""
@@ -131,10 +156,24 @@ class RabbitMQSubscription:
         return self._channel
 
     @property
+    def should_consume(self) -> bool:
+        """Whether the session wants events, and the queue is known not to be paused."""
+        return self.wanted is not None and self.pause.is_paused is False
+
+    @property
+    def _target(self) -> int | None:
+        """The prefetch that should be in force, or None for no subscription."""
+        if self.should_consume:
+            return self.wanted
+        return None
+
+    @property
     def aligned(self) -> bool:
-        """Whether the prefetch in RabbitMQ matches ``wanted`` and ``paused``."""
-        limit = self.wanted if self.paused is False else None
-        return not self._align_lock.locked() and self.windows.limit == limit
+        """Whether the prefetch in RabbitMQ matches ``wanted`` and ``pause``."""
+        return not self._align_lock.locked() and self.windows.limit == self._target
+
+    def _is_lowering_prefetch(self) -> bool:
+        return self.wanted is not None and self.wanted < (self.windows.limit or 0)
 
     @property
     def free(self) -> bool:
@@ -151,7 +190,7 @@ class RabbitMQSubscription:
         BrokerError."""
         async with self._align_lock:
             while connection.alive and not connection.closing:
-                limit = self.wanted if self.paused is False else None
+                limit = self._target
                 if self._channel is None:
                     if limit is None:
                         return
@@ -160,16 +199,16 @@ class RabbitMQSubscription:
                     await self._find_urgent(connection)
                 elif self.windows.limit != limit:
                     await self._change(limit)
-                elif self._must_resize:
+                elif self._resize_timer.is_due:
                     await self._resize()
                 elif self._returning:  # Any earlier, RabbitMQ would deliver them here again.
                     await self._requeue()
                 elif small_window := self.windows.find_too_small():
                     await self._grow(small_window)
                 else:
-                    self._holding_back = False
-                    self._send_soon()
-                    self._watch_standstill()
+                    self._ack_sender.is_holding_back = False
+                    self._ack_sender.send_soon()
+                    self._resize_timer.watch(self._acks.in_hand)
                     return
 
     async def _open(self, connection: AMQPConnection) -> None:
@@ -211,22 +250,15 @@ class RabbitMQSubscription:
     async def _change(self, limit: int | None) -> None:
         """Puts a new prefetch into force, or cancels all AMQP consumers. Held deliveries stay valid."""
         self.windows.limit = limit
-        self._must_resize = limit is not None
+        self._resize_timer.is_due = limit is not None
         if limit is None:
             await self._cancel(self.windows.urgent)
             await self._cancel(self.windows.main)
 
-    def next_backoff(self) -> float:
-        """Returns the seconds until the next attempt to subscribe. They grow with each failure in a row."""
-        if self._since and asyncio.get_running_loop().time() - self._since > HEALTHY_AFTER:
-            self._backoff = backoffs(MAX_BACKOFF)
-        self._since = 0.0
-        return next(self._backoff)
-
     # The size of the windows
 
     async def _resize(self) -> None:
-        self._must_resize = False
+        self._resize_timer.is_due = False
         for window in self.windows.find_outdated():
             await self._replace_consumers(window)
 
@@ -235,8 +267,8 @@ class RabbitMQSubscription:
             await self._consume(window, self.windows.allowance(window) - window.capacity)
         else:
             await self._replace_consumers(window)
-        self._holding_back = False
-        self.send()  # The window may go on growing for a while.
+        self._ack_sender.is_holding_back = False
+        self._ack_sender.send()  # The window may go on growing for a while.
 
     async def _replace_consumers(self, window: Window) -> None:
         """Replaces the window's consumers by one that has the room which is left.
@@ -244,7 +276,8 @@ class RabbitMQSubscription:
         Acknowledgements are held back meanwhile, so that the old consumers get no new events. RabbitMQ would requeue
         those that are in flight to a cancelled consumer.
         """
-        self._holding_back = self._changes = True
+        self._ack_sender.is_holding_back = True
+        self._is_replacing_consumers = True
         try:
             await self._wait_until_quiet(window)
             old_consumers = list(window.prefetches)
@@ -253,8 +286,8 @@ class RabbitMQSubscription:
                 await self._consume(window, room)
             await self._cancel(window, old_consumers)
         finally:
-            self._changes = False
-        self._must_resize |= self.windows.is_too_large(window)  # An old consumer may have received more.
+            self._is_replacing_consumers = False
+        self._resize_timer.is_due |= self.windows.is_too_large(window)  # An old consumer may have received more.
 
     async def _wait_until_quiet(self, window: Window) -> None:
         """Waits briefly until no delivery can be in flight, and until quick events have left their room."""
@@ -265,36 +298,13 @@ class RabbitMQSubscription:
 
     def _room_changed(self) -> None:
         """Lets a window grow if an event has left room that no consumer has. Other changes wait for a standstill."""
-        self._cancel_standstill()
+        self._resize_timer.cancel()
         if self.windows.find_too_small() is None:
-            self._watch_standstill()
-        elif not self._holding_back:
+            self._resize_timer.watch(self._acks.in_hand)
+        elif not self._ack_sender.is_holding_back:
             # An acknowledgement triggers the next delivery. Hold it back until that can be an urgent event.
-            self._holding_back = True
+            self._ack_sender.is_holding_back = True
             self._session.realign(self)
-
-    def _watch_standstill(self) -> None:
-        """Sets a timer that resizes the windows, unless an event arrives or is settled first."""
-        self._cancel_standstill()
-        loop = asyncio.get_running_loop()
-        if self.windows.is_too_large(self.windows.urgent):  # Another worker may be able to start them.
-            self._standstill = loop.call_later(BUSY_TIMEOUT, self._resize_soon)
-        elif not self._acks.in_hand and self.windows.finished_count:
-            self._standstill = loop.call_later(IDLE_TIMEOUT, self._start_afresh)
-
-    def _cancel_standstill(self) -> None:
-        if self._standstill is not None:
-            self._standstill.cancel()
-            self._standstill = None
-
-    def _start_afresh(self) -> None:
-        self.windows.finished_count = 0
-        if self.windows.find_outdated():
-            self._resize_soon()
-
-    def _resize_soon(self) -> None:
-        self._must_resize = True
-        self._session.realign(self)
 
     # AMQP consumers
 
@@ -320,7 +330,7 @@ class RabbitMQSubscription:
             if may_lack_leader(error, channel.connection):
                 self.unresponsive = window.queue
             raise
-        self._since = self._since or channel.connection.loop.time()
+        self.retry.note_success(channel.connection.loop.time())
 
     async def _cancel(self, window: Window, consumers: list[bytes] | None = None) -> None:
         """Cancels these consumers of the window, or all. Deliveries in flight arrive or count as redelivered."""
@@ -354,7 +364,8 @@ class RabbitMQSubscription:
                 self._session.wait_again(delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties))
                 continue
             if redelivered:
-                if self._is_replaced_for_its_count(delivery, properties):
+                is_replaced = self._count_redelivery(delivery, properties)
+                if is_replaced:
                     continue
                 has_doubts = has_doubts or returns.is_doubtful(delivery)
             deliveries.append(delivery)
@@ -367,14 +378,13 @@ class RabbitMQSubscription:
         elif deliveries:
             self._pass_on(deliveries)
 
-    def _is_replaced_for_its_count(self, delivery: Delivery, properties: bytes) -> bool:
+    def _count_redelivery(self, delivery: Delivery, properties: bytes) -> bool:
         """Counts a redelivery if the queue does not, and starts to replace the event by a copy if an adopted queue
         needs that: see ``adoption``. Returns whether the event is replaced."""
         needs_copy = self.is_near_limit(delivery)
         if not needs_copy and (self.form == adoption.CLASSIC or adoption.is_uncounted(properties)):
             delivery.returns += 1
-            is_consuming = self.wanted is not None and self.paused is False
-            needs_copy = delivery.returns == 1 and is_consuming and not h.is_suspect(delivery.message.headers)
+            needs_copy = delivery.returns == 1 and self.should_consume and not h.is_suspect(delivery.message.headers)
         if needs_copy:
             self._session.count_return(delivery)
         return needs_copy
@@ -395,7 +405,7 @@ class RabbitMQSubscription:
         return self.form is not None and delivery.tag.returns >= adoption.MAX_RETURNS
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
-        if self.wanted is None or self.paused is not False:
+        if not self.should_consume:
             deliveries = self._give_late_back(deliveries)
         self._session.arrived(deliveries)
 
@@ -419,14 +429,14 @@ class RabbitMQSubscription:
             self.windows.finished_count += len(numbers)
             self.windows.settle(numbers, now)
             self._room_changed()
-            self._send_soon()
+            self._ack_sender.send_soon()
 
     def replaced(self, tag: Tag) -> None:
         """Acknowledges a delivery immediately, because its copy is already queued and may run and kill this process.
         As a result, one more ordinary event may arrive before urgent ones. While the prefetch changes, the
         acknowledgement waits for the next batch."""
         channel = self._channel
-        if channel is None or self._changes or not self.holds(tag):
+        if channel is None or self._is_replacing_consumers or not self.holds(tag):
             self.finish([tag])
         else:
             channel.ack(tag.number)
@@ -442,7 +452,7 @@ class RabbitMQSubscription:
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         """Has ``align`` requeue the deliveries, after it has shrunk a window through which too many would return."""
         self._returning += [delivery for delivery in deliveries if self.holds(delivery.tag)]
-        self._must_resize |= self.windows.has_too_large
+        self._resize_timer.is_due |= self.windows.has_too_large
         self._session.realign(self)
 
     async def _requeue(self) -> None:
@@ -470,45 +480,12 @@ class RabbitMQSubscription:
         self.windows.settle(numbers, asyncio.get_running_loop().time())
         self._room_changed()
 
-    def _send_soon(self) -> None:
-        """Sends acknowledgements now if the batch is full or nothing else is in hand, and otherwise within 5 ms. Does
-        nothing while they are held back."""
-        if self._holding_back:
-            return
-        if self._acks.unsent >= ACK_BATCH_SIZE or self._acks.in_hand == 0:
-            self.send()
-        elif self._timer is None and self._channel is not None and self._acks.unsent:
-            self._timer = self._channel.connection.loop.call_later(ACK_BATCH_DELAY, self.send)
-
-    def send(self) -> None:
-        """Sends the acknowledgements that are due, unless they are held back, and sets a timer for the rest."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        channel = self._channel
-        if channel is None or not channel.open or self._holding_back:
-            return
-        if self.wanted is not None and self.wanted < (self.windows.limit or 0):
-            return  # RabbitMQ would refill the old prefetch. ``align`` lowers it, and then sends them.
-        loop = channel.connection.loop
-        self._acknowledge(channel, loop.time())
-        due = self._acks.next_due()
-        if due is not None:
-            self._timer = loop.call_at(max(due, loop.time() + ACK_BATCH_DELAY), self.send)
-
-    def _acknowledge(self, channel: Channel, now: float) -> None:
-        multiple_tag, single_tags = self._acks.take(now)
-        ack_frames = [] if multiple_tag is None else [frames.ack(channel.number, multiple_tag, multiple=True)]
-        ack_frames += [frames.ack(channel.number, tag) for tag in single_tags]
-        if ack_frames:
-            channel.connection.write(ack_frames)
-
     async def close(self) -> None:
         """Sends all acknowledgements and closes the channel, which requeues the other deliveries."""
         channel = self._channel
         if channel is None or not channel.open:
             return
-        self._acknowledge(channel, float("inf"))
+        self._ack_sender.write(channel, float("inf"))
         notes = self._session.return_notes
         try:
             await self._leave(channel)
