@@ -121,7 +121,7 @@ def test_a_missing_declaration_is_reported_with_the_account_that_may_make_it(
 
 
 @pytest.mark.slow
-def test_one_declares_one_runs_and_one_publishes(accounts: Accounts, stage: Stage) -> None:
+def test_separate_accounts_declare_consume_and_publish(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "--app", "tests.apps.surrounded")
     consumer = stage.consumer("--queue", "single", "--queue", "several", app="tests.apps.surrounded")
     stage.publish("single", {"n": 1}, {"n": "snoozes", "do": "snooze"}, {"n": "fails", "do": "fail"})
@@ -268,7 +268,7 @@ def test_the_reason_why_the_worker_account_cannot_reply_is_reported(accounts: Ac
 
 @pytest.mark.medium
 @pytest.mark.parametrize("account", ["shop-worker", "shop-web"])
-def test_neither_may_do_what_is_for_people(accounts: Accounts, account: str) -> None:
+def test_restricted_accounts_cannot_administer(accounts: Accounts, account: str) -> None:
     accounts.command("shop-deploy", "declare", "plain")
     broker = RabbitMQBroker(accounts.url(account), None)
     refused: list[Callable[[], Any]] = [

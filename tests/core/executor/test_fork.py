@@ -18,15 +18,17 @@ from tests.apps.acts import act, folder, note
 note("import")
 {left_behind}
 
-@assign_queue(Queue("jobs", max_attempts=1, max_crashes=1), processes={processes})
+@assign_queue(Queue("jobs", max_attempts=1, max_crashes=1), **{options!r})
 def work(event):
     note("version", version={version}, drawn=random.random())
     act(event)
 """
 
 
-def write(stage, left_behind="", processes=2, version=1):
-    (stage.folder / "forked_app.py").write_text(APP.format(**locals()))
+def write(stage, left_behind="", *, version=1, processes=2, **options):
+    """Writes the application. Its import runs the code ``left_behind``, and ``options`` are for ``assign_queue``."""
+    source = APP.format(left_behind=left_behind, version=version, options={"processes": processes, **options})
+    (stage.folder / "forked_app.py").write_text(source)
 
 
 def start(stage, *flags):
@@ -36,7 +38,8 @@ def start(stage, *flags):
 
 def occupy(stage, number):
     """Runs an event in each executor. Returns what they have noted."""
-    before, gate = len(stage.effects("version")), f"gate-{len(stage.ns('begin'))}"
+    before = len(stage.effects("version"))
+    gate = f"gate-{len(stage.ns('begin'))}"
     stage.publish("jobs", *[{"do": "gate", "gate": gate}] * number)
     stage.until(lambda: len(stage.effects("version")) == before + number)
     stage.open_gate(gate)
@@ -151,7 +154,7 @@ log = folder() / "app.log"
 logging.getLogger("app").addHandler(logging.handlers.{handler})
 ACTS["ok"] = lambda event: logging.getLogger("app").warning("line %04d", event["n"])
 """
-    write(stage, logs, processes="1, recycle_events=1000")
+    write(stage, logs, processes=1, recycle_events=1000)
     start(stage)
     for first in range(0, 12, 4):
         stage.publish("jobs", {"n": first}, {"do": "wait", "seconds": 0 if first else 1.1})
