@@ -75,11 +75,11 @@ class EventStory(Struct):
     parent: EventKey = ("", "")
     children: SearchResult | None = None
     gaps: list[str] = []
-    routine_gaps: set[str] = set()
     closure: Closure | None = None
     held: HeldEventReport | None = None
     output: OutputTail = OutputTail()
     details_advice: str = ""
+    routine_gaps: set[str] = set()
 
     @property
     def unusual_gaps(self) -> list[str]:
