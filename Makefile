@@ -73,7 +73,7 @@ check: .venv/.made ## style, types, layers and borders
 check-pins: .venv/.made ## checks that the oldest supported Python can install the versions in constraints.txt
 	@$(PYTHON) -m testbed.environment pins
 
-bench: .venv/.made $(if $(filter defaults everyday mail jobs tasks celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
+bench: .venv/.made $(if $(filter defaults everyday fleet mail jobs tasks celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
 	@$(PYTHON) -m benchmarks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW))
 
 soak: .venv/.made $(if $(filter releases/ releases/values,$(CASE)/$(ROW)),.venv-values/.made) ## runs faults under load [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name] [SEED=n] [DURATION=seconds]; without CASE lists them
@@ -130,8 +130,8 @@ INSTALL := $(PYTHON) -m testbed.install
 	@.venv-values/bin/python -m testbed.install values
 	@touch $@
 
-# The systems that benchmarks compare with, in their own environment. `defaults`, `everyday` and `mail` need them. The
-# others also run without them, and say that they are missing. Oban needs Python 3.12.
+# The systems that benchmarks compare with, in their own environment. `defaults`, `everyday`, `fleet` and `mail` need
+# them. The others also run without them, and say that they are missing. Oban needs Python 3.12.
 .venv-peers/.made: pyproject.toml constraints.txt .venv/.made
 	@echo "making .venv-peers (about a minute)" >&2
 	@for python in python3.13 python3.12 $(PYTHON); do $$python -m venv --clear .venv-peers 2>/dev/null && break; done

@@ -14,6 +14,7 @@ BENCHES = {
     "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, without options and tuned"
     " (rows: waits, brief, awaits, computes, mixed, idle)",
     "everyday": "measures how long jobs wait under mixed traffic, beside Dramatiq (rows: plain, small, large, seeds)",
+    "fleet": "measures two workers with slow jobs on each broker, beside Dramatiq (rows: backlog, added, restart)",
     "mail": "sends 200 slow mails and a password reset with the email app, beside a job and Dramatiq",
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
     "tasks": "compares backends for Django's tasks, with their defaults and tuned"
