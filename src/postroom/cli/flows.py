@@ -22,7 +22,6 @@ from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
-from postroom.core.history.store import DETAILS_ADVICE
 from postroom.errors import PostroomError
 from postroom.operate.events.flow_details import FlowDetails, FlowStep, inspect_flow
 from postroom.operate.events.flows import (
@@ -134,7 +133,7 @@ def _show(broker: Broker, args: Any) -> None:
     if call.arguments is not None:
         lines.append(f"call       {call}")
     elif flow.state not in UNFINISHED_FLOW_STATES:
-        lines.append(f"call       is not kept: {DETAILS_ADVICE}")
+        lines.append(f"call       is not kept: {details.details_advice}")
     if details.steps:
         rows = []
         for step in details.steps:

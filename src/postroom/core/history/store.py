@@ -29,9 +29,6 @@ from . import packing
 from .attempt import Gap, RecordedAttempt, deciding, storable
 from .stream import StreamSegments, find_entry_after
 
-DETAILS_ADVICE: Final = (
-    "the setting keep_details, or the job's own option of that name, decides what the history keeps"
-)
 UNRECORDED: Final = "finished" + RECENT_SUFFIX
 """The stream to which consumers append while they work without recording attempts, as those of release 0.2 and
 earlier do."""
@@ -242,7 +239,7 @@ class HistoryStore:
     def explain_missing_details(self) -> str:
         """Returns a clause that says how to have arguments and logs kept."""
         if self.keeps_details:
-            return DETAILS_ADVICE
+            return "the setting keep_details, or the job's own option of that name, decides what the history keeps"
         return "on RabbitMQ, keep_details keeps arguments and logs only if the setting history is a PostgreSQL URL"
 
     def size(self) -> int:

@@ -6,6 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.formatting import truncate
+
 HEIGHT: Final = 100
 """The height of a chart's coordinate system, in which each interval is 1 wide."""
 MIN_BAR_HEIGHT: Final = 2.0
@@ -69,10 +71,8 @@ def fit_marks(marks: Sequence[ChartLabel]) -> list[ChartLabel]:
     for mark in reversed(marks):
         text = ""
         if mark.position < occupied_from:
-            text = mark.text
+            text = truncate(mark.text, MAX_LABEL_LENGTH)
             occupied_from = mark.position - LABEL_WIDTH
-        if len(text) > MAX_LABEL_LENGTH:
-            text = text[: MAX_LABEL_LENGTH - 1] + "…"
         fitted_marks.append(ChartLabel(mark.position, text, _choose_anchor(mark.position)))
     return fitted_marks
 

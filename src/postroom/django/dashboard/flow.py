@@ -214,6 +214,7 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
         "payload": format_full_payload(details.body) if details.body else "",
         "fields": list(details.fields.items()),
         "result": format_full_payload(details.result) if details.result else "",
+        "details_advice": details.details_advice,
         "steps": _build_timeline(details, read_attempt_times(get_monitor().broker, flow.queue, flow.id)),
         "max_steps": MAX_STEPS,
         "max_parts": MAX_PARTS,

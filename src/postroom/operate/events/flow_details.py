@@ -168,6 +168,7 @@ class FlowDetails(Struct, frozen=True):
         body: Its payload. After its end, only the history may have that.
         fields: The single arguments that the history has kept.
         result: What it has returned, as long as that is kept.
+        details_advice: For an ended flow, a clause that says how to have its arguments kept.
     """
 
     flow: Flow
@@ -178,6 +179,7 @@ class FlowDetails(Struct, frozen=True):
     body: bytes | None = None
     fields: dict[str, str] = {}
     result: bytes | None = None
+    details_advice: str = ""
 
     def describe_call(self, *, with_payload: bool) -> DisplayedCall:
         return describe_call(self.flow.queue, "", self.body, with_payload=with_payload, fields=self.fields)
@@ -308,17 +310,20 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
     since = 0.0
     if flow is not None:  # An earlier flow may have had this id.
         since = (flow.since or 0.0) - CLOCK_TOLERANCE
+    store = store_of(broker)
+    advice = store.explain_missing_details()
     try:
-        attempts = store_of(broker).find(id=flow_id, queues=[queue], since=since)
+        attempts = store.find(id=flow_id, queues=[queue], since=since)
     except BrokerError as error:
         if flow is None:
             raise
-        return FlowDetails(flow, steps=[], event=None, gap=f"Its steps could not be read from the history: {error}")
+        gap = f"Its steps could not be read from the history: {error}"
+        return FlowDetails(flow, steps=[], event=None, gap=gap, details_advice=advice)
     final_attempt = next((attempt for attempt in attempts if attempt.ending), None)
     if final_attempt is None:
         if flow is None:
             return None
-        return FlowDetails(flow, steps=[], event=None, gap=_NOT_RECORDED)
+        return FlowDetails(flow, steps=[], event=None, gap=_NOT_RECORDED, details_advice=advice)
     if flow is None:
         state: StateName = "done" if final_attempt.ending == "done" else "cancelled"
         flow = Flow(queue, flow_id, state, since=final_attempt.ended)
@@ -331,6 +336,7 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
         gap=no_steps_reason,
         body=final_attempt.payload,
         fields=finished_hit(final_attempt).fields,
+        details_advice=advice,
     )
 
 
