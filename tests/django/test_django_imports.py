@@ -132,6 +132,15 @@ def test_an_enqueue_loads_no_worker_and_no_operations(tmp_path: Path, queue_per_
     assert_not_imported(tmp_path, ENQUEUE, NOT_FOR_THE_WEB, settings=settings)
 
 
+def test_the_system_checks_do_not_load_the_postgresql_broker(tmp_path: Path) -> None:
+    settings = """
+DATABASES["default"] = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", "HOST": str(BASE_DIR)}
+import os
+os.environ["POSTROOM_BROKER"] = f"postgresql:///shop?host={BASE_DIR}"
+"""
+    assert_not_imported(tmp_path, CHECK, ("postroom.brokers.postgresql.transactions",), settings=settings)
+
+
 def test_the_bundled_apps_load_no_worker_and_no_operations(tmp_path: Path) -> None:
     settings = f"INSTALLED_APPS = INSTALLED_APPS + [app for app in {BUNDLED_APPS} if app not in INSTALLED_APPS]"
     assert_not_imported(tmp_path, CHECK, NOT_FOR_THE_WEB, settings=settings)
