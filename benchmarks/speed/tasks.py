@@ -93,9 +93,9 @@ def _compare_enqueues(result: Result, project: Project, backends: dict[str, Back
     result.note(enqueue=times)
     peers = _peers_with_results(names)
     if peers:
-        for place, bound in (("in_transaction", 1.3), ("outside", 1.5)):
+        for place in ("in_transaction", "outside"):
             ratio = max(times.ratio("postroom", peer, f"{place}_ms") for peer in peers)
-            result.aim_at_most(f"enqueue_{place}_to_best_peer", ratio, bound)
+            result.aim_at_most(f"enqueue_{place}_to_best_peer", ratio, 1.3)
 
 
 def _peers_with_results(names: Collection[str]) -> list[str]:
