@@ -40,6 +40,7 @@ OPEN_TO_TASKS = (
     "postroom.django.connections",
     "postroom.django.receivers",
     "postroom.django.schedules",
+    "postroom.django.single_statement",
     "postroom.django.task_finders",
 )
 """The private modules that the backend for Django's tasks may import."""

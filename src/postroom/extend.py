@@ -31,8 +31,9 @@ To find a declaration
     application, and ``find_unimported`` which of them declare handlers without being imported.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
-    ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``, ``send_messages`` and
-    ``asend_messages`` do parts of that. ``typed_payload_checks`` see the JSON that somebody has typed.
+    ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``, ``delay_in_broker``,
+    ``send_messages`` and ``asend_messages`` do parts of that. ``typed_payload_checks`` see the JSON that somebody
+    has typed.
     ``refuse_async`` guards a blocking function. ``joins_at_call`` and
     ``in_callers_transaction`` tie an async one to its caller's transaction, and ``uncommitted`` says whether that
     transaction still holds an event.
@@ -145,6 +146,7 @@ __all__ = [
     "deciding_error_of_attempt",
     "declares",
     "declaring_function",
+    "delay_in_broker",
     "delay_in_seconds",
     "find_assignment",
     "find_queue",
@@ -232,6 +234,7 @@ if TYPE_CHECKING:
         aqueue_json_publish,
         asend,
         asend_messages,
+        delay_in_broker,
         queue_json_publish,
         refuse_async,
         send,
@@ -336,6 +339,7 @@ else:
                 "aqueue_json_publish",
                 "asend_messages",
                 "asend",
+                "delay_in_broker",
                 "send",
                 "queue_json_publish",
                 "refuse_async",

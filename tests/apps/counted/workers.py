@@ -1,3 +1,5 @@
+from contextlib import nullcontext
+
 import django
 from django.core.management import call_command
 from django.db import connection, transaction
@@ -35,9 +37,9 @@ def django_task() -> None:
     query()
 
 
-def requests(name: str, number: int) -> None:
+def requests(name: str, number: int, *, is_atomic: bool = True) -> None:
     call_command("migrate", verbosity=0)
     for _ in range(number):
-        with transaction.atomic():
+        with transaction.atomic() if is_atomic else nullcontext():
             query()
             globals()[name].enqueue()
