@@ -27,7 +27,7 @@ class Page(Struct, frozen=True):
 
 
 QUEUE: Final = Page("Show the queue", "queue/{queue}/")
-WAITING: Final = Page("Show what waits", "queue/{queue}/waiting/")
+WAITING: Final = Page("Show waiting jobs", "queue/{queue}/waiting/")
 LIMITS: Final = Page("Show limits", "queue/{queue}/#limits")
 FLOWS: Final = Page("Show flows", "queue/{queue}/flows/", is_primary=True)
 WORKERS: Final = Page("Show workers", "consumers/", is_primary=True)

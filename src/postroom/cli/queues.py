@@ -8,7 +8,8 @@ a sign such as ``≥`` that only some of the jobs were read.
 The last column names some problems (see ``postroom check``), and counts prefetched jobs and waiting flows.
 
 ``--sort`` adds what the jobs have cost in a period: their total RUN TIME and CPU TIME, and the most MEMORY that they
-added to a process. A range means that queues shared a process, and ``≥`` that only some jobs were measured.
+added to a process. A range or ``shared`` means that other queues ran in the same process, and ``≥`` that only some
+jobs were measured.
 
 The JSON object has ``queues``, the total ``delayed``, and ``without_queue``, which counts the jobs that came due
 while their queue did not exist. With ``--sort``, it also has the Unix time ``cost_since``, and each queue has a

@@ -10,7 +10,7 @@ from msgspec import structs
 from postroom.base.bottlenecks import describe_bottleneck
 from postroom.base.formatting import describe_duration, format_count, format_duration, pluralize
 from postroom.base.problem import Problem
-from postroom.operate.health.costs import COST_LABELS, TOLERANCE, QueueCost
+from postroom.operate.health.costs import COST_LABELS, QueueCost
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.queue_summary import QueueSummary
 
@@ -80,8 +80,6 @@ def build_queue_row(
 def _build_cost_numbers(cost: QueueCost, address: str) -> list[Number]:
     """Returns the costs. Unknown ones are not dimmed, because a phone would leave them out as it does zeros."""
     figures = dict(zip(COST_LABELS.values(), cost.format(), strict=True))
-    if cost.memory.least < TOLERANCE * cost.memory.most:  # All queues of a process would show "0 MB to 121 MB".
-        figures[COST_LABELS["memory"]] = "shared"
     return [Number(label, text, address, "none" if text == "0" else "") for label, text in figures.items()]
 
 

@@ -80,6 +80,8 @@ class QueueCost(Struct, frozen=True, gc=False):
     def format(self) -> list[str]:
         """Returns the figures in the order of ``COST_LABELS``."""
         memory = self.memory.format(format_megabytes)
+        if self.memory.least < TOLERANCE * self.memory.most:  # All queues of a process would show "0 MB to 121 MB".
+            memory = "shared"
         return [self.time.format(format_duration), self.cpu.format(format_duration), memory]
 
 
