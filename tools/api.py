@@ -216,7 +216,7 @@ def signature(public: Any) -> str:
         text = f"async {text}"
     if public.is_function and public.returns:
         text += f" -> {public.returns}"
-    return code(textwrap.fill(text, 76, subsequent_indent="    "))
+    return code(textwrap.fill(text.replace("'", '"'), 76, subsequent_indent="    "))
 
 
 def parameters(source: Any) -> list[griffe.Parameter]:

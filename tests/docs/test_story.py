@@ -16,9 +16,7 @@ def test_a_correct_page_passes(tmp_path: Path) -> None:
     run_blocks(
         tmp_path, ("python", "# hello.py\nprint('hello, world')\n"), ("console", "$ python hello.py\nhello, …\n")
     )
-    run_blocks(
-        tmp_path, ("python", "# Add to hello.py\nprint('bye')\n"), ("console", "$ python hello.py\n…\nbye\n")
-    )
+    run_blocks(tmp_path, ("python", "# Add to hello.py\nprint('bye')\n"), ("console", "$ python hello.py\n…\nbye\n"))
     assert "bye" in (tmp_path / "hello.py").read_text()
 
 
