@@ -31,7 +31,8 @@ ALL_PEERS = TUNED_PEERS | PEERS
 
 RELEASE = "d96bc4e4"
 """Release 0.7, with which the row ``check`` compares."""
-MOST_ROUNDS, ENQUEUE_SECONDS, CHECK_SECONDS = 20, 6, 80
+ENQUEUE_ROUNDS, ENQUEUE_SECONDS = 100, 30
+CHECK_ROUNDS, CHECK_SECONDS = 20, 80
 ENQUEUES = 30
 WARM_UP = 50
 EXPORTS, HEAD_START, LONGEST_WAIT = 500, 1, 2
@@ -89,7 +90,7 @@ def _compare_enqueues(result: Result, project: Project, backends: dict[str, Back
         for site in sites.values():
             site.wait_for_migrations()
         measures = {name: partial(site.ask, "time_enqueues", ENQUEUES) for name, site in sites.items()}
-        _, times = rounds(measures, 1 if short else MOST_ROUNDS, ENQUEUE_SECONDS)
+        _, times = rounds(measures, 1 if short else ENQUEUE_ROUNDS, ENQUEUE_SECONDS)
     result.note(enqueue=times)
     peers = _peers_with_results(names)
     if peers:
@@ -196,7 +197,7 @@ def _compare_checks(result: Result, project: Project, *, short: bool) -> None:
         measures = {name: partial(_time_check, project.here, each) for name, each in environments.items()}
         for measure in measures.values():
             measure()  # The first run compiles the modules.
-        _, times = rounds(measures, 1 if short else MOST_ROUNDS, CHECK_SECONDS)
+        _, times = rounds(measures, 1 if short else CHECK_ROUNDS, CHECK_SECONDS)
     shares = {}
     for name in ("postroom", "release"):
         pairs = zip(times.each[name], times.each["django"], strict=True)
