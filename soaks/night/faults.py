@@ -60,7 +60,7 @@ def failing_share(shop: Shop) -> Iterator[Expected]:
 def more_events(shop: Shop) -> Iterator[Expected]:
     """Customers upload three times as many pictures as the worker can resize."""
     with shop.condition("uploads surge"):
-        yield Expected("thumbnails", "backlog", "More jobs|Too many jobs", wrong="slower")
+        yield Expected("thumbnails", "backlog", "More jobs|too many jobs", wrong="slower")
     shop.broker.purge("thumbnails")
 
 
@@ -68,7 +68,7 @@ def more_events(shop: Shop) -> Iterator[Expected]:
 def slower_events(shop: Shop) -> Iterator[Expected]:
     """The tax service takes two seconds for each invoice."""
     with shop.condition("tax service is slow"):
-        yield Expected("invoices", "backlog", "slower", wrong="More jobs|Too many jobs")
+        yield Expected("invoices", "backlog", "slower", wrong="More jobs|too many jobs")
 
 
 @fault

@@ -99,7 +99,8 @@ class Chord:
             body.delay(values)
         except Exception as error:
             log.exception(
-                "the chord %s has failed, because one of its tasks failed or its callback could not be enqueued",
+                "the chord %s has failed, because one of its tasks failed or its callback could not be enqueued. "
+                "The error below says which",
                 self._id,
             )
             failure = error if isinstance(error, ChordError) else ChordError(f"Callback error: {error!r}")

@@ -42,6 +42,7 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from postroom.base.databases import drivers
+from postroom.base.formatting import format_names
 from postroom.base.system.idle_threads import ShrinkingThreadPool
 from postroom.base.wire.event import Event
 from postroom.extend import ConsumeMiddleware, Handler, StatementScope, StatementWatch
@@ -100,7 +101,7 @@ _CLOSING_STRAYS: Final = _ClosingStrays()
 @contextmanager
 def _around_call(call: StatementScope) -> Iterator[None]:
     with call:
-        yield from _on_this_thread()
+        yield from _on_this_thread(())
 
 
 def _when_connected(connection: Any, **kwargs: Any) -> None:
@@ -178,12 +179,12 @@ def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[No
     FORCE_SCRIPT_NAME. Middleware for ``around_consume``."""
     if settings.FORCE_SCRIPT_NAME:
         set_script_prefix(settings.FORCE_SCRIPT_NAME)  # `django.setup()` sets it only for its own thread
-    thread = _EventThread()
+    thread = _EventThread(events)
     token = SyncToAsync.thread_sensitive_context.set(_IN_AN_EVENT)
     _event_thread.set(thread)
     succeeded = False
     try:
-        yield from _on_this_thread() if asyncio._get_running_loop() is None else _in_this_task()
+        yield from _on_this_thread(events) if asyncio._get_running_loop() is None else _in_this_task()
         succeeded = True
     finally:
         thread.end(succeeded=succeeded)
@@ -206,7 +207,7 @@ class _UnfinishedUses(threading.local):
 _unfinished = _UnfinishedUses()
 
 
-def _on_this_thread() -> Iterator[None]:
+def _on_this_thread(events: tuple[Event, ...]) -> Iterator[None]:
     """Begins a ``_ConnectionUse`` of this thread's connections. Returns a generator that yields once, then ends it.
 
     First it ends any earlier use whose generator was interrupted by a time limit. A use whose generator is still
@@ -216,7 +217,7 @@ def _on_this_thread() -> Iterator[None]:
     for earlier in reversed([*uses]) if uses else ():
         if getattr(uses[earlier](), "gi_frame", None) is None:
             earlier.end(succeeded=False)
-    use = _ConnectionUse()
+    use = _ConnectionUse(events)
     generator = _ending(use)
     uses[use] = weakref.ref(generator)
     return generator
@@ -257,7 +258,8 @@ class _EventThread:
     the event if it no longer waits for a call that is still running. Its tenant moves with it, but a transaction
     cannot, so an event that has one open stays on its thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, events: tuple[Event, ...]) -> None:
+        self._events = events
         self._taken: tuple[ShrinkingThreadPool, Future[_ConnectionUse]] | None = None
         self._late: dict[asyncio.Task[Any], _EventThread] | None = None
         self._calls: list[tuple[Future[Any], asyncio.Task[Any] | None]] = []  # with the tasks that have made them
@@ -268,7 +270,7 @@ class _EventThread:
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         if self._late is not None:
-            return _get_thread_of_late_task(self._late).submit(function)
+            return _get_thread_of_late_task(self._late, self._events).submit(function)
         task = asyncio.current_task()
         while self._calls and self._calls[0][0].done():  # the thread runs them in order
             del self._calls[:1]
@@ -287,7 +289,7 @@ class _EventThread:
             except IndexError:
                 thread = ShrinkingThreadPool("postroom-django", max_threads=1)
             thread.is_reserved = True  # It has the event's connections, however long the event awaits something else.
-            self._taken = thread, thread.submit(_begin, tenants)
+            self._taken = thread, thread.submit(_begin, tenants, self._events)
         thread, use = self._taken
         call = thread.submit(_call, use, StatementScope.for_thread(), function)
         self._calls.append((call, task))
@@ -311,8 +313,8 @@ class _EventThread:
             cleaned.add_done_callback(lambda _: _idle.append(thread))
 
 
-def _begin(tenants: _Tenants) -> "_ConnectionUse":
-    use = _ConnectionUse()
+def _begin(tenants: _Tenants, events: tuple[Event, ...]) -> "_ConnectionUse":
+    use = _ConnectionUse(events)
     for alias, tenant in tenants.items():
         connections[alias].set_tenant(*tenant)  # type: ignore[attr-defined]
     use.tenants = tenants
@@ -328,11 +330,11 @@ def _call(use: "Future[_ConnectionUse]", call: StatementScope, function: Callabl
             use.result().note_state()
 
 
-def _get_thread_of_late_task(late: dict[asyncio.Task[Any], _EventThread]) -> _EventThread:
+def _get_thread_of_late_task(late: dict[asyncio.Task[Any], _EventThread], events: tuple[Event, ...]) -> _EventThread:
     task = asyncio.current_task()
     assert task is not None
     if task not in late:
-        late[task] = _EventThread()
+        late[task] = _EventThread(events)
         task.add_done_callback(lambda ended: late.pop(ended).end(succeeded=True))
     return late[task]
 
@@ -354,7 +356,8 @@ SyncToAsync.context_to_thread_executor[_IN_AN_EVENT] = _OnEventThread()
 class _ConnectionUse:
     """One event's use of the calling thread's connections. It begins when it is created."""
 
-    def __init__(self) -> None:
+    def __init__(self, events: tuple[Event, ...]) -> None:
+        self._events = events
         self._held: set[str] = set()
         self._states: dict[str, WrapperState] = {}
         self._loans: dict[str, persistent_connections.ConnectionLoan] = {}
@@ -423,7 +426,7 @@ class _ConnectionUse:
         self._end_watch()
         for database in _wrappers():
             if database.alias not in self._held:
-                _clean(database, self._states.get(database.alias), succeeded=succeeded)
+                _clean(database, self._states.get(database.alias), self._events, succeeded=succeeded)
                 if database.alias in self._loans:
                     self._loans[database.alias].end()
         uses = _unfinished.uses
@@ -475,7 +478,7 @@ def _has_unread_input(database: Any) -> bool:
     return bool(poll.poll(0))
 
 
-def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
+def _clean(database: Any, state: WrapperState | None, events: tuple[Event, ...], succeeded: bool) -> None:
     """Removes what an event has left on a database wrapper: keeps its connection for reuse or closes it if it is not
     clean, and restores ``state``. The wrapper is closed and replaced if it is still in ``atomic()``, or if the event
     has created it, in which case ``state`` is None."""
@@ -489,8 +492,10 @@ def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
         # A time limit can interrupt the end of a transaction. Such a transaction is never committed, so the next
         # event must not use it.
         log.warning(
-            "a job left a transaction open on database %r, for example because its timeout interrupted it. The "
-            "transaction is rolled back, so its writes are discarded",
+            "a job (%s) left a transaction open on database %r, for example because its timeout interrupted it. The "
+            "transaction is rolled back, so its writes are discarded. The rollback causes no retry: if the job "
+            "counts as succeeded, enqueue it again to redo those writes",
+            format_names([f"{event.queue} {event.id}" for event in events]) or "id unknown",
             alias,
         )
     if database.in_atomic_block or state is None or state.database is not database:

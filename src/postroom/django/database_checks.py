@@ -67,7 +67,7 @@ def _check_relay(alias: str) -> Iterator[CheckMessage]:
         waiting = sum(backlog.depth for backlog in outbox.waiting.values())
         yield Warning(
             f"{waiting:,} {'job waits' if waiting == 1 else 'jobs wait'} in the outbox of {alias!r}, the oldest "
-            f"for {describe_duration(outbox.age())}, and no relay runs.",
+            f"for {describe_duration(outbox.age() or 0)}, and no relay runs.",
             hint="Run `manage.py postroom worker`: it forwards the jobs that exited processes left behind.",
             id="postroom.W003",
         )

@@ -47,7 +47,8 @@ def test_the_check_notices_when_a_relay_starts_and_stops(shop: Shop) -> None:
     expected_text = rf"{shop.invites}: 2 jobs are waiting in the outbox of shop:connect. The oldest has waited for "
     expected_text += r"\d\d seconds. The threshold is 30 seconds"
     assert re.search(expected_text, result.out)
-    assert "No relay is running to move jobs to their queues. [no-relay]; next: postroom worker" in result.out
+    assert "No relay is running to move jobs to their queues. Start a worker, which includes a relay." in result.out
+    assert "a relay. [no-relay]; next: postroom worker" in result.out
     assert f"'{shop.invites} depth'=2 '{shop.invites} lag'=" in result.out
     assert re.search(rf"'{shop.idle} depth'=1 '{shop.idle} lag'=[.\d]+s;30;120", result.out)
     assert sees(shop, shop.idle).status == 1

@@ -113,7 +113,7 @@ def hang():
         assert re.search(rf"warning  queue {invites}: Job {event} has been running for \d", project.ok("doctor"))
 
         consumer.terminate()
-        stopping = "only worker is stopping. [stopping]"
+        stopping = "only worker is stopping. Jobs will wait until another worker starts. [stopping]"
         eventually(lambda: stopping in check(project, "worker").out, consumer)
         assert check(project, "consumers").status < 2
         eventually(lambda: "only worker is stopping" in project.ok("doctor"), consumer)
@@ -218,7 +218,9 @@ def test_thresholds_decide_when_a_queue_has_a_backlog_or_is_stuck(project: Proje
         eventually(lambda: project.figures(project.invites)["rate"] > 0, consumer)
         result = check(project, "queues")
         assert result.status == 1, result
-        assert re.search(r"is [\d.]+ \w+ behind.* for a burst is 2 seconds\. \[backlog-burst\]", result.out)
+        assert re.search(
+            r"is [\d.]+ \w+ behind.* new backlog .* over 2 seconds to clear\..*\[backlog-burst\]", result.out
+        )
         assert ";1;1000" in result.out
         result = check(project, "queues", "--burst", "1,2", "--steady", "1,2")
         assert result.status == 2, result

@@ -195,7 +195,12 @@ class Republisher:
             if connection.blocked:  # the reply would stay in the send buffer indefinitely
                 raise BrokerError(f"RabbitMQ did not take it: {BLOCKED}")
         except (BrokerError, SettingsError) as error:
-            log.warning("the reply to %s cannot be sent, so its caller will time out: %s", to, error)
+            log.warning(
+                "the reply to %s cannot be sent, so its caller will time out. The job has ended, and is not "
+                "retried for this. Reason: %s",
+                to,
+                error,
+            )
             return
         channel.publish(
             "",
@@ -210,7 +215,8 @@ class Republisher:
         # Replies are not confirmed, so nothing else notices that they were lost with the channel.
         if reason.code:
             log.error(
-                "replies to requests cannot be sent, so their callers will time out. RabbitMQ closed the channel: %s",
+                "replies to requests cannot be sent, so their callers will time out. The jobs have ended, and are "
+                "not retried for this. RabbitMQ closed the channel: %s",
                 reason,
             )
 

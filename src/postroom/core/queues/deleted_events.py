@@ -124,7 +124,7 @@ def report_cancelled(
         except Exception:
             log.exception(
                 "job %s %s is cancelled, but a flow or caller that waits for its result was not told, and may keep "
-                "waiting",
+                "waiting. The cause is the error below",
                 queue,
                 event.id,
             )

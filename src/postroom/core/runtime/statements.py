@@ -20,7 +20,10 @@ from functools import partial
 from typing import Final, Self
 
 from postroom.base.databases.drivers import DriverConnection
+from postroom.base.formatting import format_names
 from postroom.base.system import threads
+from postroom.base.wire.event import Event
+from postroom.core.runtime.attempt import running
 
 log = logging.getLogger("postroom")
 
@@ -45,6 +48,7 @@ class StatementScope:
 
     outer: "tuple[StatementScope, ...]" = ()
     """The scopes of which this one is a part."""
+    _events: tuple[Event, ...] = ()  # for a thread that lacks the context of the attempt
     has_used_database = False
     """Whether this scope has used what a database has too little of: a server's connection, or SQLite's lock."""
 
@@ -115,6 +119,7 @@ class _CallScope(StatementScope):
 
     def __init__(self) -> None:
         self.outer = _with_outer(scope.get())
+        self._events = _running_events()
 
     def __enter__(self) -> Self:
         self._previous, _this_thread.call = _this_thread.call, self
@@ -131,7 +136,7 @@ class _CallScope(StatementScope):
     def abandon(self) -> None:
         if not self._is_abandoned:
             self._is_abandoned = True
-            _start(self._keep_cancelling)
+            _start(self._keep_cancelling, self._events)
 
     def _keep_cancelling(self) -> None:
         threads.sleep(REPEAT_INTERVAL)
@@ -147,6 +152,7 @@ class StatementWatch:
     def __init__(self, connections: Callable[[], Iterable[DriverConnection]]) -> None:
         self.scope = StatementScope.current()
         self._scopes = _with_outer(self.scope)
+        self._events = _running_events()
         self._connections = connections
         self._thread = threading.get_ident()
         # Re-entrant, because a signal's handler may interrupt the thread that holds it.
@@ -173,15 +179,15 @@ class StatementWatch:
             if self._is_over or self._requests:
                 return
             for connection in self._connections():
-                with _warn_on_error():
+                with _warn_on_error(self._events):
                     if connection.may_be_busy(is_own_thread=self._thread == threading.get_ident()):
                         self._has_cancelled = True
                         if (request := connection.cancel()) is not None:
                             self._requests.add(done := threading.Event())
-                            _start(partial(self._send, request, done))
+                            _start(partial(self._send, request, done), self._events)
 
     def _send(self, request: Callable[[], None], done: threading.Event) -> None:
-        with _warn_on_error():
+        with _warn_on_error(self._events):
             request()
         self._requests.discard(done)
         done.set()
@@ -208,7 +214,7 @@ class StatementWatch:
         if self._has_cancelled and self._thread == threading.get_ident():
             self.wait(until - time.monotonic())
             for connection in self._connections():
-                with _warn_on_error():
+                with _warn_on_error(self._events):
                     connection.discard_results(until)
 
 
@@ -216,18 +222,28 @@ def _with_outer(inner_scope: StatementScope | None) -> tuple[StatementScope, ...
     return () if inner_scope is None else (inner_scope, *inner_scope.outer)
 
 
-def _start(run: Callable[[], None]) -> None:
-    with _warn_on_error():
+def _running_events() -> tuple[Event, ...]:
+    if _this_thread.call is not None:
+        return _this_thread.call._events
+    attempt = running.get()
+    if attempt is None:
+        return ()
+    return attempt.events
+
+
+def _start(run: Callable[[], None], events: tuple[Event, ...]) -> None:
+    with _warn_on_error(events):
         threads.start(run, "postroom-cancel")
 
 
 @contextmanager
-def _warn_on_error() -> Iterator[None]:
+def _warn_on_error(events: tuple[Event, ...]) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - each driver has exceptions of its own
         log.warning(
-            "a database statement of an interrupted job could not be cancelled, and may still be running in the "
-            "database. Reason: %s",
+            "a database statement of an interrupted job (%s) could not be cancelled, so it may keep running, and its "
+            "writes may still be committed. If it keeps running, end it in the database. Reason: %s",
+            format_names([f"{event.queue} {event.id}" for event in events]) or "id unknown",
             error,
         )

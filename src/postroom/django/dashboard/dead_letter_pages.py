@@ -208,7 +208,9 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
         try:
             moved_count = move(monitor.broker, [queue], chooser)
         except PostroomError as error:  # perhaps nobody waits for the answer any more
-            log.warning("dashboard: not all dead letters of %s are %s: %s", queue, past_tense, error)
+            log.warning(
+                "dashboard: not all dead letters of %s are %s. Try again. Reason: %s", queue, past_tense, error
+            )
             raise
         finally:
             monitor.forget(queue)

@@ -93,7 +93,8 @@ def describe_state(
         case CheckState.STARTING:
             return f"No job has finished in the workers' first {duration}.{obstacles} {waiting}", running_command
         case CheckState.STOPPING:
-            return "The queue's only worker is stopping.", f"postroom queues {queue}"
+            description = "The queue's only worker is stopping. Jobs will wait until another worker starts."
+            return description, f"postroom queues {queue}"
         case CheckState.LONG_RUNNING if running is not None:
             consumer = next(report.consumer for report in reports if running in report.running)
             return f"{describe_running(running)} It runs in the {consumer}.", f"postroom running {queue}"
@@ -150,12 +151,13 @@ def _describe_exceeded_threshold(judgement: Judgement, thresholds: CheckThreshol
     """Returns a sentence with the time to clear that a backlog has exceeded."""
     if judgement.state is CheckState.BACKLOG_BURST:
         warning_threshold, critical_threshold = thresholds.burst
-        condition = "for a burst"
+        backlog_kind = "A new backlog"
     else:
         warning_threshold, critical_threshold = thresholds.steady
-        condition = f"for a backlog older than {describe_duration(thresholds.steady_after)}"
-    threshold = critical_threshold if judgement.level is Level.CRITICAL else warning_threshold
-    return f"The threshold {condition} is {describe_duration(threshold)}."
+        backlog_kind = f"A backlog older than {describe_duration(thresholds.steady_after)}"
+    if judgement.level is Level.CRITICAL:
+        return f"{backlog_kind} is critical if it takes over {describe_duration(critical_threshold)} to clear."
+    return f"{backlog_kind} is reported if it takes over {describe_duration(warning_threshold)} to clear."
 
 
 def failures_command(queue: str, dead: int, delayed: int | None) -> str:

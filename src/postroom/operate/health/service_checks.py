@@ -155,7 +155,7 @@ def _judge_outbox(outbox: OutboxState, queues: list[str], thresholds: tuple[floa
                 what=f"The outbox is empty{_describe_relays(outbox.relays)}.",
             )
         else:
-            description = f"{NO_RELAY} The outbox is empty now."
+            description = f"{NO_RELAY} The outbox is empty now. Start a worker, which includes a relay."
             yield Problem(
                 level=judgement.level,
                 state=judgement.state,
@@ -179,7 +179,7 @@ def _judge_outbox_backlog(outbox: OutboxState, backlog: OutboxBacklog, threshold
         description += f" The threshold is {describe_duration(threshold)}."
     command = "postroom doctor"
     if outbox.relays == 0:
-        description += " No relay is running to move jobs to their queues."
+        description += " No relay is running to move jobs to their queues. Start a worker, which includes a relay."
         command = "postroom worker"
     if judgement.level is Level.OK:
         command = ""

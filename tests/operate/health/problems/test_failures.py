@@ -99,7 +99,7 @@ def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
     time.sleep(130)
     simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 30, headers={h.DEADLINE: time.time() + 30})
     time.sleep(80)
-    assert "slower than before. Each takes 2 seconds" in problems(simulated)[CheckState.DROPPED].what
+    assert "slower than before. A job now takes 2 seconds" in problems(simulated)[CheckState.DROPPED].what
 
 
 @pytest.mark.medium

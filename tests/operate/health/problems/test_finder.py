@@ -106,7 +106,7 @@ def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broke
         )
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(100)], 0, TIMEOUT)
     (backlog,) = find_problems(broker, mean=5.0, rate=0.2, emptied=100.0, release="v2")
-    assert "slower since release v2. Each takes 5 seconds, 50 times as long as usual." in backlog.what
+    assert "slower since release v2. A job now takes 5 seconds, 50 times as long as usual." in backlog.what
 
 
 def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:

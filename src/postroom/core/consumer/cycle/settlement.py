@@ -387,13 +387,18 @@ class Settlement:
             self.resume(event)
 
     async def _send_reply(self, event: InFlightEvent, reply: Reply) -> None:
+        ending = "has run to its end"
         if h.ERROR in reply.headers:
+            ending = "has failed or was cancelled"
             self._log.answered(event.delivery, str(reply.headers[h.ERROR]))
         try:
             await self._session.reply(event.delivery, reply)
         except Exception:
             log.exception(
-                "the reply to %s cannot be sent, so its caller will time out", describe_event(event.delivery)
+                "job %s %s, but its reply cannot be sent because of the error below. Its caller will time out, and "
+                "the job is not retried for this",
+                describe_event(event.delivery),
+                ending,
             )
         self.resume(event)
 

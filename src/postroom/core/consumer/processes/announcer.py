@@ -73,4 +73,6 @@ class Announcer:
         self._executor.is_announcing = False
         problems = answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]
         for problem in problems:
-            log.error('one of the application\'s hooks for "worker is %s" failed:\n%s', moment, problem)
+            log.error(
+                'one of the application\'s hooks for "worker is %s" failed, and is not retried:\n%s', moment, problem
+            )

@@ -60,6 +60,6 @@ async def record(broker: Broker, events: list[CutOff], release: str) -> None:
     except (BrokerError, PublishError) as error:
         log.warning(
             "this shutdown interrupted jobs, and that cannot be recorded for the health checks. The jobs themselves "
-            "are not affected. Reason: %s",
+            "are not affected, so no action is needed. Reason: %s",
             error,
         )

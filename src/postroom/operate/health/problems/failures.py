@@ -234,6 +234,7 @@ def find_expiries(state: ListedQueue) -> Iterator[Problem]:
     )
     if name and name != queue:
         description += f" The job {safe(name)} accounts for {counts_by_name[name]:,} of them."
+    description += " Expired jobs are not retried, so enqueue again those that you still need."
     command = f"postroom search --queue {queue} --outcome dropped"
     common_traits = (("name", name),) if name else ()
     yield Problem(

@@ -31,7 +31,8 @@ def find_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
         return
     description = (
         f"A reload has left {pluralize(len(consumers), 'worker')} on the old code."
-        f" This affects: {format_names(sorted(consumers))}."
+        f" Jobs still run with that code in the {format_names(sorted(consumers))}."
+        " The following error prevented the reload."
     )
     since = time.time() - max(old_code.seconds for old_code in consumers.values())
     problem = Problem(

@@ -49,7 +49,8 @@ def _find_suspects(states: Iterable[ListedQueue], get_thresholds: ThresholdLooku
 def _make_problem(state: ListedQueue) -> Problem:
     count = backlog(state.figures_or_empty.ready, state.reports)
     description = (
-        f"The workers find the queue empty, but the broker has {pluralize(count, 'job')} ready. Restart the workers."
+        "Jobs are not being run, because the workers wrongly find the queue empty."
+        f" The broker has {pluralize(count, 'job')} ready. Restart the workers, so that they read the queue again."
     )
     level = level_without_worker(state)
     return Problem(

@@ -140,15 +140,20 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
         else:
             reasons.append(f"The {noun} that is furthest behind may {_describe_limits(limit)}.")
         reasons.append("More workers would not help.")
-        command = f"postroom running {state.queue}"
+        command = f"postroom help {problem.state.value}"
     elif not occupant:
-        reasons += _describe_slots(reports)
+        slot_sentences = _describe_slots(reports)
+        reasons += slot_sentences
+        if slot_sentences and command == problem.remedy:  # They have their own advice, which may not be a worker.
+            command = f"postroom help {problem.state.value}"
 
     if causes.flood:
         command = f"postroom peek {state.queue}"
         if state.put_off > figures.ready:
             command += " --delayed"
     description = f"{headline}. {' '.join(reasons)} {numbers}"
+    if command == problem.remedy:
+        description += " To catch up sooner, start an additional worker."
     problem = structs.replace(
         problem, what=description, remedy=command, since=causes.since, common=tuple(common_traits.items())
     )
@@ -206,7 +211,7 @@ def _describe_causes(causes: BacklogCauses, noun: str, consumer_count: int) -> l
         percent = 100 * causes.flood.events / causes.flood.total
         reasons.append(f"One {noun} is flooding the queue, with {percent:.0f} % of a sample of the waiting jobs.")
     if causes.slowdown:
-        reasons.append(_describe_slowdown(causes.slowdown))
+        reasons.append(_describe_slowdown(causes.slowdown, "One cause is that jobs"))
     if causes.usual_consumers:
         reasons.append(f"The queue has {pluralize(consumer_count, 'worker')} instead of {causes.usual_consumers}.")
     return reasons
@@ -258,7 +263,8 @@ def _describe_arrivals(causes: BacklogCauses, reports: Sequence[ConsumerReport])
         return f"More jobs than usual are arriving. {period}, about {arrival_rate} arrived instead of {usual_rate}."
     capacity = "the limits allow" if any(report.limited for report in reports) else "the workers finish"
     arrival_rate, finish_rate = _format_rates(causes.arriving, causes.finishing)
-    return f"Too many jobs have arrived. {period}, about {arrival_rate} arrived, but {capacity} {finish_rate}."
+    rates = f"{period}, about {arrival_rate} arrived, but {capacity} {finish_rate}."
+    return f"The cause is that too many jobs have arrived. {rates}"
 
 
 def _release_trait(slowdown: Slowdown | None) -> tuple[tuple[str, str], ...]:
@@ -310,14 +316,14 @@ def with_slowdown(problem: Problem, minutes: Sequence[Minute]) -> Problem:
     slowdown = measure_slowdown(minutes, latest_minute.mean, latest_minute.release)
     if slowdown is None:
         return problem
-    problem = problem.followed_by(_describe_slowdown(slowdown))
+    problem = problem.followed_by(_describe_slowdown(slowdown, "The likely cause of the expiries is that jobs"))
     return structs.replace(problem, common=problem.common + _release_trait(slowdown))
 
 
-def _describe_slowdown(slowdown: Slowdown) -> str:
+def _describe_slowdown(slowdown: Slowdown, opening: str = "Jobs") -> str:
     onset = f"since release {safe(slowdown.release)}" if slowdown.release else "than before"
     factor = f"{slowdown.mean / slowdown.usual:,.0f} times as long as usual"
-    return f"Jobs are slower {onset}. Each takes {describe_duration(slowdown.mean)}, {factor}."
+    return f"{opening} are slower {onset}. A job now takes {describe_duration(slowdown.mean)}, {factor}."
 
 
 def find_cut_offs(state: ListedQueue, recorded_cut_offs: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:

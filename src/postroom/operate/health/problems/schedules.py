@@ -131,7 +131,7 @@ def _check_lateness(
         cause = f"No worker is running for the queue {queue}."
         command = f"postroom worker {queue}"
     else:
-        cause = "No worker has enqueued its job. The workers may run older code."
+        cause = "No worker has enqueued its job, possibly because the workers run older code."
         command = "postroom schedule"
     description = f"The schedule ({schedule}) is {describe_duration(delay)} late. {cause}"
     yield Problem(

@@ -343,7 +343,7 @@ def test_a_queue_that_is_slower_than_usual_is_named(staff: Client) -> None:
         counts = {"orders": Counts(consumed=events, seconds=seconds)}
         record = MetricsRecord("host-1", int(ago), now - ago, counts)
         broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, now - ago)], 0, TIMEOUT)
-    says = "Each takes 2 seconds, 200 times as long as usual"
+    says = "A job now takes 2 seconds, 200 times as long as usual"
     eventually(lambda: says in get_html(staff, "/queues/queue/orders/"))
 
 
