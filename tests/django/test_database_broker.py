@@ -178,7 +178,7 @@ def test_the_environment_can_name_it(shop: Shop) -> None:
     shop.env |= {"POSTROOM_BROKER": "database", "PROJECT_BROKER": "memory://"}
     shop.broker.publish("invites", [Message(new_id(), b"{}", {}, 1.0)], 0, 30)
     with shop.running(sys.executable, str(PROJECT / "manage.py"), "postroom", "run", cwd=shop.data):
-        eventually(lambda: "see: manage.py postroom dead show invites" in (shop.data / "log").read_text())
+        eventually(lambda: "run: manage.py postroom dead show invites" in (shop.data / "log").read_text())
     assert "django is imported" in shop.python("-m", "postroom", "doctor", "--app", "django").stdout
 
 

@@ -76,7 +76,7 @@ def test_process_queue_replaces_itself_and_ignores_the_current_folder(migrated: 
         connect(f"sqlite:///{migrated.data}/postroom.db").publish(
             "invites", [Message(new_id(), b"{}", {}, 1.0)], 0, 30
         )
-        eventually(lambda: "see: manage.py postroom dead show invites" in (migrated.data / "log").read_text())
+        eventually(lambda: "run: manage.py postroom dead show invites" in (migrated.data / "log").read_text())
 
 
 @pytest.mark.medium

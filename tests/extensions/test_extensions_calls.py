@@ -242,6 +242,7 @@ class Call:
 
 
 AS_A_JOB = ["enqueue", "enqueue_many", "job_as_step", "schedule", "edit", "command"]
+TYPED_BY_PEOPLE = ["edit", "command"]
 WAYS = [*AS_A_JOB, "parallel_step", "flow_arguments", "tick", "step_result"]
 
 
@@ -270,8 +271,10 @@ def test_values_arrive_equal_and_of_the_same_type_on_every_way(call_of, seed):
 def test_a_wrong_value_is_refused_in_the_same_words_on_every_way(call_of, annotation, value, reason, secret, caplog):
     """A tick sends no values. A finished step cannot be refused, so its reason is logged."""
     call = call_of({"first": (annotation, value)} | secret)
-    (words,) = {call.outcome(way) for way in AS_A_JOB}
+    (words,) = {call.outcome(way) for way in AS_A_JOB if way not in TYPED_BY_PEOPLE}
     assert reason in words
+    (plain_words,) = {call.outcome(way) for way in TYPED_BY_PEOPLE}
+    assert plain_words.startswith("the payload for queue 'take' does not match take: first")
     assert reason in call.outcome("parallel_step")
     assert reason in call.outcome("flow_arguments")
     caplog.clear()

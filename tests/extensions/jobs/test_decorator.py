@@ -311,8 +311,6 @@ def test_the_spellings_of_other_libraries_get_a_hint():
     @job
     def welcome(user_id: int) -> None: ...
 
-    with pytest.raises(AttributeError, match=r"write welcome.enqueue\(…\)"):
-        welcome.delay(7)
     with pytest.raises(PostroomError, match="did you mean 'delay'"):
         welcome.with_options(countdown=5)
     with pytest.raises(DeclarationError, match="did you mean 'max_attempts', which counts the first attempt too"):

@@ -95,7 +95,7 @@ def declare_task(name, options):
     if name not in PER_CALL_OPTIONS:
         return declare_task_with_own_queue(options)
     task = tasks.task(**options)(tasks.add.func)
-    with patch.object(backend_module, "queue_json_publish", wraps=backend_module.queue_json_publish) as publish:
+    with patch.object(backend_module, "PublishOptions", wraps=backend_module.PublishOptions) as publish:
         task.enqueue(1)
     token = running_task.set(task)
     rules = dict(TaskRetryRules({}))
