@@ -25,6 +25,10 @@ def convert(tenant: str) -> None:
     effects.append(tenant)
 
 
+def convert_as_job(tenant: str) -> None:
+    effects.append(tenant)
+
+
 def declare_step(kind, options):
     """Returns a step that waits in the queue ``rows``, and takes ``{"tenant": …}`` or the tenant itself."""
     if kind == "queue":
@@ -76,7 +80,7 @@ def test_a_step_with_its_own_key_takes_turns_without_a_warning(postroom, caplog,
 @pytest.mark.parametrize("is_job", [False, True])
 @pytest.mark.parametrize("options", [FAIR, {"limit_by": "tenant"}], ids=str)
 def test_a_step_in_the_flows_own_queue_takes_turns_without_a_warning(postroom, caplog, is_job, options):
-    step = job("row")(lambda tenant: effects.append(tenant)) if is_job else convert
+    step = job(convert_as_job) if is_job else convert
     run_imports(postroom, step, options)
     assert effects[:8].count("b") == 2
     assert warnings_in(caplog) == []
