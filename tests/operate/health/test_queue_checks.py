@@ -219,7 +219,7 @@ def test_thresholds_decide_when_a_queue_has_a_backlog_or_is_stuck(project: Proje
         result = check(project, "queues")
         assert result.status == 1, result
         assert re.search(
-            r"is [\d.]+ \w+ behind.* new backlog .* over 2 seconds to clear\..*\[backlog-burst\]", result.out
+            r"is [\d.]+ \w+ behind.* threshold of 2 seconds for a sudden backlog\..*\[backlog-burst\]", result.out
         )
         assert ";1;1000" in result.out
         result = check(project, "queues", "--burst", "1,2", "--steady", "1,2")

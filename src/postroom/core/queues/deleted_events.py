@@ -89,8 +89,8 @@ def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool
         reports = [] if running else broker.reports({queue: 0}, ANSWER_TIMEOUT)
     except PostroomError as error:
         log.warning(
-            "job %s %s may have been cancelled, but the broker could not confirm that, so its status may be out of "
-            "date. Reason: %s",
+            "the outcome of cancelling job %s %s could not be read. The cancellation itself is not affected, but the "
+            "job's status may not show it. No action is needed. Reason: %s",
             queue,
             event_id,
             error,

@@ -151,13 +151,12 @@ def _describe_exceeded_threshold(judgement: Judgement, thresholds: CheckThreshol
     """Returns a sentence with the time to clear that a backlog has exceeded."""
     if judgement.state is CheckState.BACKLOG_BURST:
         warning_threshold, critical_threshold = thresholds.burst
-        backlog_kind = "A new backlog"
+        backlog_kind = "a sudden backlog"
     else:
         warning_threshold, critical_threshold = thresholds.steady
-        backlog_kind = f"A backlog older than {describe_duration(thresholds.steady_after)}"
-    if judgement.level is Level.CRITICAL:
-        return f"{backlog_kind} is critical if it takes over {describe_duration(critical_threshold)} to clear."
-    return f"{backlog_kind} is reported if it takes over {describe_duration(warning_threshold)} to clear."
+        backlog_kind = "a lasting backlog"
+    threshold = critical_threshold if judgement.level is Level.CRITICAL else warning_threshold
+    return f"The delay exceeds the threshold of {describe_duration(threshold)} for {backlog_kind}."
 
 
 def failures_command(queue: str, dead: int, delayed: int | None) -> str:

@@ -260,7 +260,7 @@ class Orphans:
             except PostroomError as error:
                 log.warning(
                     "the list of running tasks (%s) cannot be read, so tasks that still run in a disconnected worker "
-                    "may be treated as lost. Postroom keeps trying. Reason: %s",
+                    "may be counted as crashed. Postroom keeps trying, and no action is needed. Reason: %s",
                     STREAM,
                     error,
                 )

@@ -31,8 +31,8 @@ def find_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
         return
     description = (
         f"A reload has left {pluralize(len(consumers), 'worker')} on the old code."
-        f" Jobs still run with that code in the {format_names(sorted(consumers))}."
-        " The following error prevented the reload."
+        f" The old code still runs in the {format_names(sorted(consumers))}."
+        " The following error prevented the reload, so correct it first."
     )
     since = time.time() - max(old_code.seconds for old_code in consumers.values())
     problem = Problem(
