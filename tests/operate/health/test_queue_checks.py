@@ -228,7 +228,7 @@ def test_thresholds_decide_when_a_queue_has_a_backlog_or_is_stuck(project: Proje
         assert result.status == 0, result
         time.sleep(1)
         steady = check(project, "queues", "--steady-after", "1").out
-        assert re.search(r"backlog older than 1 second .*\[backlog-steady\]", steady)
+        assert re.search(r"for a lasting backlog.*\[backlog-steady\]", steady)
         eventually(lambda: "[stuck]" in check(project, "queues", "--stuck", "3").out, consumer)
         result = check(project, "worker", "--stuck", "3")
         assert result.status == 2, result
