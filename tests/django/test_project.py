@@ -524,3 +524,20 @@ def test_two_projects_with_the_same_settings_module_share_no_name(migrated: Site
         printed = migrated.python(str(library / "manage.py"), "postroom", "deploy", "supervisor", *flags, cwd=library)
         assert f"\n[group:postroom-{name}]\n" in printed.stdout, printed.stderr
     assert "\n[group:postroom-project]\n" in migrated.manage("postroom", "deploy", "supervisor")
+
+
+ASK_FOR_A_CANCELLED_JOB = """
+from django.db import connection
+from postroom import cancel_event, event_status, queue_json_publish
+
+job_id = queue_json_publish("visits", "visitor", delay=3600)
+cancel_event("visits", job_id)
+connection.ensure_connection()
+driver = connection.connection
+print(event_status("visits", job_id).phase, connection.connection is driver)
+"""
+
+
+@pytest.mark.medium
+def test_the_status_of_a_cancelled_job_leaves_the_callers_connection_open(migrated: Site) -> None:
+    assert migrated.manage("shell", "-c", ASK_FOR_A_CANCELLED_JOB).endswith("cancelled True\n")

@@ -7,17 +7,28 @@ No store knows every event. The broker and its consumers have those that have no
 import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from functools import partial
 
 from msgspec import Struct
 
 from postroom.base.policy.overlap import RunState, UnfinishedEvents
 from postroom.base.policy.report import Closure
+from postroom.base.system.threads import in_background
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState, Outcome
 from postroom.errors import BrokerError, OutboxError, PostroomError
-from postroom.extend import Broker, InspectedEvent, MissingQueue, current, read_closure, relayed_sources, store_of
+from postroom.extend import (
+    Broker,
+    InspectedEvent,
+    MissingQueue,
+    OutboxSource,
+    current,
+    read_closure,
+    relayed_sources,
+    store_of,
+)
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow
@@ -29,6 +40,7 @@ from .results.stored_outcome import StoredOutcome
 log = logging.getLogger("postroom")
 
 MAX_OUTBOX_ROWS = 1000
+OUTBOX_TIMEOUT = 5.0
 
 
 class EventFacts(Struct):
@@ -131,9 +143,19 @@ def in_history(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
 def in_outbox(queue: str, event_id: str) -> EventFacts | None:
     """Returns the facts of an event that is among its queue's oldest rows in an outbox, unless a later one of these
     rows cancels it. An outbox that cannot be read is skipped."""
-    for source in relayed_sources():
-        if not source.used:
-            continue
+    sources = [source for source in relayed_sources() if source.used]
+    if not sources:
+        return None
+    # On this thread, Django would hand out the caller's own connection, which may be in a transaction.
+    search = in_background(partial(_search_outboxes, sources, queue, event_id))
+    try:
+        return search.result(OUTBOX_TIMEOUT)
+    except TimeoutError:
+        return None
+
+
+def _search_outboxes(sources: Sequence[OutboxSource], queue: str, event_id: str) -> EventFacts | None:
+    for source in sources:
         with suppress(OutboxError), closing(source.open()) as database:
             rows = [row for row in database.oldest(queue, MAX_OUTBOX_ROWS) if row.message.id == event_id]
             if not rows or rows[-1].meta.cancel:
