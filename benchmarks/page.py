@@ -45,7 +45,29 @@ TASK_LOADS = {
 MAIL_WAYS = {"`send_mail` in a loop": "loop", "`send_messages`": "bulk", "`@job`": "job", "Dramatiq": "dramatiq"}
 MAIL_MEASURES = {"all have arrived after": "seconds", "a password reset waits": "reset_seconds"}
 
-COLUMNS = {"defaults": SYSTEMS, "everyday": tuple(EVERYDAY_SYSTEMS), "mail": tuple(MAIL_WAYS), "tasks": TASK_BACKENDS}
+FLEET_SYSTEMS = {
+    "SQLite": "sqlite",
+    "PostgreSQL": "postgresql",
+    "RabbitMQ": "rabbitmq",
+    "Dramatiq": "dramatiq",
+    "Dramatiq, tuned": "dramatiq tuned",
+}
+FLEET_MEASURES = {
+    "two workers finish the backlog in": ("backlog", "seconds", SECONDS),
+    "an added worker starts its first job after": ("added", "first_job_seconds", SECONDS),
+    "the added worker's share of the remaining jobs": ("added", "share_percent", "{:.0f} %"),
+    "with the added worker, the backlog takes": ("added", "seconds", SECONDS),
+    "the longest wait in a rolling restart": ("restart", "longest_wait_ms", "{:,.0f} ms"),
+    "jobs that ran twice in that restart": ("restart", "twice", "{:.0f}"),
+}
+
+COLUMNS = {
+    "defaults": SYSTEMS,
+    "everyday": tuple(EVERYDAY_SYSTEMS),
+    "fleet": tuple(FLEET_SYSTEMS),
+    "mail": tuple(MAIL_WAYS),
+    "tasks": TASK_BACKENDS,
+}
 
 BASE = "100 jobs, 2 workers"
 FLEET = "100 jobs, 20 workers"
@@ -82,6 +104,11 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "the longest wait with `--memory 512MB`: Postroom": ("small/postroom/longest_ms", "{:,.0f} ms"),
         "memory of a large application: Postroom": ("large/postroom/mb", MEGABYTES),
         "memory of a large application: Dramatiq, tuned": ("large/dramatiq tuned/mb", MEGABYTES),
+    },
+    "fleet": {
+        f"{measure}: {label}": (f"{row}/{contender}/{figure}", form)
+        for measure, (row, figure, form) in FLEET_MEASURES.items()
+        for label, contender in FLEET_SYSTEMS.items()
     },
     "mail": {
         f"{measure}: {label}": (f"{way}/{figure}", SECONDS)
