@@ -165,6 +165,21 @@ def test_an_enqueue_works_again_after_a_lost_connection(site):
     assert stored_by(site, code) == ["after"] * 2
 
 
+def test_a_lost_transaction_raises_although_the_error_of_its_enqueue_was_caught(site):
+    code = """
+    ((pid,),) = execute("SELECT pg_backend_pid()")
+    with pytest.raises(OperationalError), transaction.atomic():
+        wait.enqueue("lost")
+        execute(f"SELECT pg_terminate_backend({pid}, 5000)", connection.copy())
+        try:
+            wait.enqueue("refused")
+        except OperationalError:
+            pass
+    wait.enqueue("after")
+    """
+    assert stored_by(site, code) == ["after"]
+
+
 def test_an_enqueue_works_in_a_pipeline(site):
     code = """
     with transaction.atomic(), connection.connection.pipeline():

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from django.db import DEFAULT_DB_ALIAS, Error, transaction
+from django.db import DEFAULT_DB_ALIAS, Error
 
 from postroom.base.databases.connections import IDLE, ConnectionTarget
 from postroom.base.system.libraries import imported
@@ -101,7 +101,7 @@ def _execute_in_savepoint(cursor: Any, statement: str, values: Sequence[Any]) ->
         cursor.execute(f"SAVEPOINT event_and_row; {statement}; RELEASE event_and_row", values)
     except BaseException:
         if cursor.db.connection.pgconn.transaction_status not in (IDLE, _IN_TRANSACTION):
-            with suppress(Error), transaction.mark_for_rollback_on_error(cursor.db.alias):
+            with suppress(Error):  # If the connection is lost, the caller's commit raises.
                 cursor.execute("ROLLBACK TO event_and_row; RELEASE event_and_row")
         raise
     cursor.nextset()  # The first result is that of SAVEPOINT.
