@@ -26,7 +26,7 @@ def test_another_worker_is_advised_only_if_it_can_help(simulated, name, is_limit
     problems = ProblemFinder(broker()).find_in_queues(listing(simulated, name, range(1000)))
     (problem,) = [problem for problem in problems if problem.queue == name]
     assert ("may run 2 jobs at a time" in problem.what) is is_limit
-    assert problem.remedy == f"postroom {'running' if is_limit else 'worker'} {name}"
+    assert problem.remedy == ("postroom help backlog-burst" if is_limit else f"postroom worker {name}")
 
 
 def test_one_ordered_key_clears_one_event_at_a_time(simulated):

@@ -26,6 +26,7 @@ from postroom.base.policy.backlog import (
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.policy.delays import is_old_pause
 from postroom.base.policy.report import (
+    Bottleneck,
     ConsumerReport,
     ExecutorReport,
     KeyShare,
@@ -55,6 +56,10 @@ from postroom.operate.health.check_texts import (
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge_queue, level_without_worker
 
+SHARED_BOTTLENECKS: Final = frozenset(
+    {Bottleneck.CONNECTIONS, Bottleneck.SQLITE, Bottleneck.FAILURES, Bottleneck.NEW_FAILURES, Bottleneck.SLOWER}
+)
+"""An additional worker would only add to the load on the database or the partner."""
 KEY_SAMPLE: Final = 200
 """The number of ready events whose keys and names are counted."""
 MAX_BURST: Final = 2000
@@ -142,9 +147,9 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
         reasons.append("More workers would not help.")
         command = f"postroom help {problem.state.value}"
     elif not occupant:
-        slot_sentences = _describe_slots(reports)
-        reasons += slot_sentences
-        if slot_sentences and command == problem.remedy:  # They have their own advice, which may not be a worker.
+        reasons += _describe_slots(reports)
+        is_shared = any(report.bottleneck in SHARED_BOTTLENECKS for report in reports)
+        if is_shared and command == problem.remedy:
             command = f"postroom help {problem.state.value}"
 
     if causes.flood:
