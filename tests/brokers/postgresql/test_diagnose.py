@@ -80,7 +80,7 @@ def test_a_quoted_identifier_unmasks_no_value(
         forgotten.execute(f"""SELECT txid_current() AS "{name}", 'secret', '"secret"' AS b""")
         text = hazards(broker)
         forgotten.rollback()
-    assert f'last query: SELECT txid_current() AS "{name}", ?, ? AS b)' in text
+    assert f'Last query: SELECT txid_current() AS "{name}", ?, ? AS b; ' in text
 
 
 @pytest.mark.medium
