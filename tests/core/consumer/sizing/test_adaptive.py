@@ -16,6 +16,7 @@ from postroom.base.wire import headers as h
 from testbed.simulator import programs
 from testbed.simulator.database import SimulatedDatabase
 from tests import long_runs
+from tests.core.consumer.simulated import on_simulated_rabbitmq
 from tests.scatter import scattered
 
 APP = "tests.apps.sized"
@@ -216,6 +217,16 @@ def test_the_log_names_what_holds_a_backlog_back_once_a_minute(simulated):
     time.sleep(80)
     line = "narrow is held back: it runs 3 jobs at a time, which is its maximum: raise max_concurrency= on the job"
     assert simulated.log().count(line) == simulated.log().count("held back") == 2
+
+
+@on_simulated_rabbitmq
+def test_a_backlog_is_explained_although_some_slots_always_wait_for_their_next_job(simulated):
+    simulated.publish("waits", *({"seconds": seconds} for seconds in scattered("log-normal", 0, 1500)))
+    start(simulated)
+    time.sleep(20)
+    reason = "it runs 64 jobs at a time, which is its maximum"
+    assert f"waits is held back: {reason}" in simulated.log()
+    assert bottleneck(simulated, "waits").startswith(reason)
 
 
 @pytest.mark.medium

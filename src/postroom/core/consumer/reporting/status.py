@@ -46,6 +46,7 @@ MAX_PAYLOAD: Final = 160  # bytes of a running event's payload in a report
 MAX_REASON_LENGTH: Final = 300  # characters of a startup error; the log has the full text
 CHECK_INTERVAL: Final = 1.0  # seconds between checks whether a queue is empty
 DISK_INTERVAL: Final = 10.0
+FULL_SHARE: Final = 0.88  # of a full queue's slots; the others wait for the broker to send their next event
 START_TIMEOUT: Final = 60.0  # seconds that an executor may take to start, before that is a problem
 
 
@@ -288,12 +289,12 @@ class StatusReporter:
         return max(queue.capacity.slots, old_slots)
 
     def _bottleneck(self, queue: QueueState, running_count: int) -> str:
-        """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""
+        """Returns why no more events run at a time, or "" if slots are free or the queue's own limits decide."""
         if queue.gate.delays_starts or queue.is_batch:
             load = running_count
         else:
             load = self._count_held_events(queue)
-        if load < queue.capacity.slots:
+        if load < FULL_SHARE * queue.capacity.slots:
             return ""
         return queue.capacity.bottleneck
 
