@@ -57,7 +57,7 @@ FLEET_MEASURES = {
     "an added worker starts its first job after": ("added", "first_job_seconds", SECONDS),
     "the added worker's share of the remaining jobs": ("added", "share_percent", "{:.0f} %"),
     "with the added worker, the backlog takes": ("added", "seconds", SECONDS),
-    "the longest wait in a rolling restart": ("restart", "longest_wait_ms", "{:,.0f} ms"),
+    "a job's longest wait in a rolling restart": ("restart", "longest_wait_ms", "{:,.0f} ms"),
     "jobs that ran twice in that restart": ("restart", "twice", "{:.0f}"),
 }
 
