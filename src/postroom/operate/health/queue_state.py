@@ -90,9 +90,7 @@ def judge_queue(state: ListedQueue, thresholds: CheckThresholds) -> list[Problem
                 level=Level.UNKNOWN,
                 state=CheckState.NO_FIGURES,
                 subject=state.queue,
-                what=with_cause(
-                    "The broker has no statistics for this queue. Its problems may go unnoticed.", state.error
-                ),
+                what=with_cause("The queue cannot be checked.", state.error),
                 remedy="postroom doctor",
                 queue=state.queue,
             )
