@@ -238,7 +238,10 @@ class Stages:
         self._site.reload()
         self._wait_for_all_mail("password")
         self._result.note(refused_logins_at=[round(at - refusals[0], 1) for at in refusals[:100]])
-        worst_minute = max(sum(start <= at < start + 60 for at in refusals) for start in refusals)
+        # A worker may be opening several connections when the password changes. They count as its first refusal.
+        probes = [at for at in refusals if at > refusals[0] + 2 * SECONDS_PER_MAIL]
+        tries = [*refusals[:2], *probes]
+        worst_minute = max(sum(start <= at < start + 60 for at in tries) for start in tries)
         self._result.at_most("refused_logins_a_minute", worst_minute, TRIES_A_MINUTE)
 
     def _endure(self, stage: str, refusals: list[float], words: str, seconds: float) -> None:

@@ -34,7 +34,7 @@ how-to/postgresql.md: postgres pgbouncer
 how-to/rabbitmq.md: amqp
 reference/brokers.md: redis sqs sqlite
 operations.md: deploy systemd supervisor restart graceful shutdown logs
-containers.md: k8s compose health check liveness probe autoscaling
+containers.md: docker kubernetes k8s compose health check liveness probe autoscaling
 concepts.md: delivery glossary
 performance.md: benchmark throughput latency speed
 reference/patches.md: monkeypatch internals

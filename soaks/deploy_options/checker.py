@@ -35,5 +35,5 @@ def expected_problem(job: str, published: dict[str, Any], current: dict[str, Any
         return rf"\b{job}[: ].*\[needs-newer-code\]"
     queue = published.get("queue", job)
     if queue != current.get("queue", job):
-        return rf"\b{queue}[: ].*no worker"
+        return rf"\b{queue}[: ].*No worker"
     return None

@@ -236,7 +236,7 @@ def test_sentry_that_is_initialized_in_beat_init_gets_its_check_ins(site: Site) 
     site.command("schedule", "run", "celery-beat.rare")
     site.consume("-Q", "celery", "-c", "2")
     eventually(lambda: "rare ok" in site.notes())
-    assert "which has no effect: added" in site.stop()
+    assert "which has no effect under Postroom: added" in site.stop()
     assert site.notes() == ["beat_init ['rare']", "rare in_progress", "rare ok"]
 
 

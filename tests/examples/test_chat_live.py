@@ -156,9 +156,9 @@ def test_a_backlog_drains_and_all_of_one_error_are_requeued(chat: Run, browser: 
     expect(row.locator("[data-name=Dead]")).to_have_text("30")
     expect(row.locator("[data-name=Ready]")).to_have_text("0")
     page.context.set_offline(True)
-    expect(page.get_by_text("The connection to the web server is lost.")).to_be_visible()
+    expect(page.get_by_text("The connection to the web server was lost")).to_be_visible()
     page.context.set_offline(False)
-    expect(page.get_by_text("The connection to the web server is lost.")).to_be_hidden()
+    expect(page.get_by_text("The connection to the web server was lost")).to_be_hidden()
 
     page.click(".dashboard nav >> text=Dead letters")
     page.click("text=is one too many")

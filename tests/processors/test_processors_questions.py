@@ -285,7 +285,8 @@ def a_user_who_moves_to_another_server_is_announced_as_online(shop):
         shop.call("report_presence", "old", [], ["eve"])
         wait_for_notes(shop, "eve", 2)
         shop.until(has_other_worker_decided, "the workers do not overlap")
-    shop.until(lambda: len(shop.notes("eve")) == 3, "the user is not announced as online, offline and online")
+    # The check may have reported several new servers, and two workers may each announce her as online.
+    shop.until(lambda: len(shop.notes("eve")) >= 3, "the user is not announced as online, offline and online")
 
 
 # push

@@ -155,7 +155,7 @@ def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(
     stage.stop(consumer)
     stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 3000, TIMEOUT)
     output = postroom(stage, "doctor")
-    assert f"warning  queue plain: it is a {form} queue" in output
+    assert f"warning  queue plain: This is a {form} queue" in output
     assert f"rabbitmqctl delete_queue -p VHOST {' '.join(flags)}" in output
     assert "other properties" not in output
     rabbit_node.control("delete_queue", "-p", stage.url.rpartition("/")[2], *flags)

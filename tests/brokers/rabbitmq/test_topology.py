@@ -90,7 +90,8 @@ def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: 
     consumer = stage.consumer("--queue", "tasks")
     stage.until(lambda: "the queue 'tasks' exists in RabbitMQ with other properties" in stage.log(consumer))
     output = postroom(rabbit_node, tmp_path, "doctor", "--app", "tests.apps.shapes")
-    assert "problem  queue tasks: the queue 'tasks' exists in RabbitMQ with other properties" in output.stdout
+    (line,) = [line for line in output.stdout.splitlines() if line.startswith("problem  queue tasks: ")]
+    assert "the queue 'tasks' exists in RabbitMQ with other properties" in line
     assert output.returncode == 1
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
         connection.channel().queue_delete("tasks")  # other tests' workers have one too

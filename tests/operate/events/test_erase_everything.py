@@ -191,8 +191,8 @@ def plant(shop: Shop, seed: int) -> int:
 @pytest.mark.parametrize("seed", range(size(1, 5)))
 def test_nothing_is_left_of_a_customer_and_everything_of_the_others(project: Project, request, seed, level) -> None:
     is_rabbitmq = project.broker.startswith("amqp")
-    if is_rabbitmq:  # The search would also find the events of other tests.
-        project.broker = request.getfixturevalue("rabbit_vhost")
+    if is_rabbitmq:  # The search would also find the events of other tests, and of this one's other cases.
+        project.broker = request.getfixturevalue("rabbit_node").add_vhost(f"erase-{seed}-{level}")
     shop = Shop(project, level)
     customer = plant(shop, seed)
     before = shop.markers()
@@ -305,7 +305,8 @@ def test_the_history_keeps_its_link_to_a_task_while_the_application_is_not_named
     shop.work()
     environment = local.environment
     local.environment = {name: value for name, value in environment.items() if not name.endswith(("_APP", "_MODULE"))}
-    assert "The history of tasks.default keeps the value until you erase again" in shop.erase("customer_id=4711")
+    left = shop.erase("customer_id=4711")
+    assert "The history of tasks.default keeps the value until you erase again with --app MODULE." in left
     local.environment = environment
     assert "attempts in the history of tasks.default" in local.ok("erase", "customer_id=4711", "--yes")
     assert shop.markers() == {}
