@@ -68,6 +68,7 @@ REWORDED = {
     "9828227": [
         ("docs/tutorial.md", "01… buried:", "01… is a dead letter:"),
         ("docs/tutorial.md", "… warning receipts 01… attempt 2", "…\n… warning receipts 01… attempt 2"),
+        ("docs/tutorial.md", "Expected `int`, got `str` - at `$.number`", "number must be a whole number"),
     ],
     "ad953c2": [
         ("docs/how-to/flows.md", "consuming orders,", "consuming orders, orders.signals,"),
