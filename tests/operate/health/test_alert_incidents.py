@@ -64,7 +64,9 @@ def test_incidents_that_release_0_9_has_reported_are_not_sent_again(tmp_path: Pa
     dead = with_errors(dead, {signature("the handler buried it: the mail server refused it: 550 5.1.1 <a@b.c>"): 1})
     with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as broker:
         broker.declare("q")
-        (unserved,) = ProblemFinder(broker).find()
+        problems = ProblemFinder(broker, named_queues=["q"]).find_by_queue()
+    # Other test modules declare queues when they are collected.
+    (unserved,) = [problem for problem in problems if problem.queue == "q"]
     changes = update_incidents(incidents, [dead, unserved], 60.0)
     assert (changes.alerts, changes.incidents.keys()) == ([], incidents.keys())
     assert dead.sentence() == "The queue has 1 dead letter. Error: the mail server refused it: 550 5.1.1 <…>"
