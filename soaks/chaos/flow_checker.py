@@ -199,7 +199,7 @@ def checkpoints_left(round: Round) -> Findings:
         is_overtaken = flow is not None and any(reasons.for_a_lost_flow(round, flow, run) for run in flow.runs)
         others = steps
         if flow is not None and flow.may_be_cancelled:
-            others = [step for step in steps if not step.startswith(("!-cancelled", "!|erased "))]
+            others = [step for step in steps if step != "!-cancelled" and not step.startswith("!|erased ")]
         if not all((never_began and step[0] == "?") or (is_overtaken and step[0] == "!") for step in others):
             yield f"{event} is not dead, but has the rows {steps}", [flow] if flow else []
 
