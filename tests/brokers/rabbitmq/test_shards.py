@@ -2,11 +2,12 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pika
 import pytest
 
+from postroom.base.policy.key_rules import KeyRules, Throttle
 from postroom.base.wire.headers import KEY, LIMIT_KEY, URGENT
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.interface.dead_letters import SweepAction
@@ -256,6 +257,74 @@ def test_a_consumer_gets_its_own_events_back_at_once(
     consumer.give_back(consumer.next(queue, 1))
     assert consumer.next(queue, 1)
     consumer.close()
+
+
+ONLY_A_RATE = KeyRules(Throttle(interval=0.1))
+
+
+def limited_events(count: int) -> list[Message]:
+    return [Message(new_id(), b"{}", {LIMIT_KEY: ""}, time.time()) for _ in range(count)]
+
+
+@pytest.mark.slow
+def test_a_queue_with_only_a_rate_goes_on_while_stopping_consumers_finish_their_events(broker, queue) -> None:
+    sent = limited_events(30)
+    broker.publish(queue, sent, 0, 30)
+    with ExitStack() as stack:
+        consumers = [stack.enter_context(closing(Consumer(broker))) for _ in range(3)]
+        running = []
+        for consumer in consumers:
+            consumer.subscribe_keyed(queue, 10, ONLY_A_RATE)
+            running += consumer.next(queue, 1)
+            consumer.unsubscribe(queue)
+        last = stack.enter_context(closing(Consumer(broker)))
+        last.subscribe_keyed(queue, 30, ONLY_A_RATE)
+        others = last.next(queue, 27)
+        assert ids(running + others) == ids(sent)
+        for consumer, delivery in zip(consumers, running, strict=True):
+            consumer.ack([delivery])
+        last.ack(others)
+    assert ready_in_shards(broker, queue) == 0
+
+
+@pytest.mark.slow
+def test_one_of_several_consumers_keeps_an_offered_shard(broker, queue) -> None:
+    sent = limited_events(5)
+    broker.publish(queue, sent, 0, 30)
+    with ExitStack() as stack:
+        stopping, *others = [stack.enter_context(closing(Consumer(broker))) for _ in range(4)]
+        stopping.subscribe_keyed(queue, 10, ONLY_A_RATE)
+        stopping.next(queue, 1)
+        for consumer in others:
+            consumer.subscribe_keyed(queue, 10, ONLY_A_RATE)
+        stopping.unsubscribe(queue)
+        received = [[] for _ in others]
+
+        def have_all_arrived() -> bool:
+            for consumer, deliveries in zip(others, received, strict=True):
+                deliveries += consumer.rest()
+            return sum(map(len, received)) >= 4
+
+        eventually(have_all_arrived)
+        assert sorted(map(ids, received)) == [[], [], ids(sent[1:])]
+
+
+@pytest.mark.slow
+def test_a_queue_with_a_limit_waits_for_the_events_of_a_stopping_consumer(broker, queue, monkeypatch) -> None:
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.OFFER_INTERVAL", 0.05)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.TAKEOVER_DELAY", 0)
+    rules = KeyRules(Throttle(at_once=1, interval=0.1))
+    sent = limited_events(2)
+    broker.publish(queue, sent, 0, 30)
+    with closing(Consumer(broker)) as stopping, closing(Consumer(broker)) as successor:
+        stopping.subscribe_keyed(queue, 10, rules)
+        running = stopping.next(queue, 1)
+        successor.subscribe_keyed(queue, 10, rules)
+        stopping.unsubscribe(queue)
+        with pytest.raises(AssertionError, match="not 1 deliveries"):
+            successor.next(queue, 1, timeout=4)
+        stopping.ack(running)
+        assert ids(successor.next(queue, 1)) == ids(sent[1:])
 
 
 def urgent_events(count: int) -> list[Message]:

@@ -34,7 +34,7 @@ WHEN_IT_ARRIVES: Final = ""
 """A value of ``CancelQuestion.how`` that tells consumers to delete the event when it is delivered later."""
 
 Notice = str | Question
-"""The name of a queue that may have been paused or resumed, or a question."""
+"""The name of a queue that may have been paused or resumed, the name of a shard that is offered, or a question."""
 
 _answer_decoder: msgspec.json.Decoder[Answer] = msgspec.json.Decoder(Answer)
 _question_decoder: msgspec.json.Decoder[CancelQuestion | list[str]] = msgspec.json.Decoder(CancelQuestion | list[str])

@@ -8,6 +8,10 @@ which keeps the order, and the other gives the shard up.
 A shard's urgent events are in a second queue, whose active consumer may be the other session. So a session passes
 urgent events on only after a delivery from the shard itself has proved that it is the shard's active consumer.
 
+A session keeps a shard until its running events have ended, unless the queue has only a rate. Such a shard is
+released after a second. RabbitMQ still counts a cancelled consumer that holds events, so the session offers the
+shard to the others with a notice.
+
 An ordered event that kills its whole consumer runs in isolation from its third redelivery on, and only a policy's
 ``delivery-limit`` makes it a dead letter. Where accounts that may not create a queue cannot declare it passively
 either (RabbitMQ 4.2.6 and 4.3.0), one session may get all shards.
@@ -36,14 +40,15 @@ SHARD_PREFETCH: Final = 256
 
 REBALANCE_INTERVAL: Final = 1.0  # seconds, on average
 DRAIN_INTERVAL: Final = 0.02  # seconds between checks whether a shard's running events have ended
+OFFER_INTERVAL: Final = 1.0  # seconds until a shard with running events is released, and between offers of it
 MAX_SHARDS_CHECKED: Final = 8  # shards whose consumers are counted in one rebalancing, unless more are wanted
 TAKEOVER_DELAY: Final = 3.0
 """Seconds for which a session holds back a shard's events if another consumer had some of them in hand. That consumer
 may have lost its connection, and needs this time to stop them."""
 
 STANDBY_TIMEOUT: Final = 2.0
-"""Seconds that a session with a shard's urgent events waits for a delivery from the shard itself. If none arrives,
-another session is the active consumer."""
+"""Seconds that a session waits for a delivery from a shard, if it has the shard's urgent events or has accepted an
+offer. If none arrives, another session may be the active consumer."""
 
 
 class Shard(RabbitMQSubscription):
@@ -54,7 +59,7 @@ class Shard(RabbitMQSubscription):
     windows_class = FixedWindows
 
     def __init__(self, queue: str, events_of: str, session: SubscriptionOwner) -> None:
-        self._kept = 0  # events that the listener gave back, or never got
+        self._kept: list[Delivery] = []  # events that the listener gave back, or never got
         self._leaving = False
         self._waiting: list[Delivery] = []  # in hand, and not passed on yet
         self._deadline: asyncio.TimerHandle | None = None  # of that wait
@@ -66,12 +71,13 @@ class Shard(RabbitMQSubscription):
         super().__init__(queue, session)
         self.events_of = events_of
         self.received = False  # an event has arrived since the last rebalancing
+        self.is_offered = False  # the next subscription follows an offer, which other sessions may accept too
         self._active = False  # a delivery from the shard itself has proved that this is the active consumer
 
     @property
     def idle(self) -> bool:
         """Whether this session does not consume the shard. A channel may be left from an abandoned attempt."""
-        return self.wanted is None and self.windows.limit is None and not self.unresponsive
+        return self.wanted is None and self.windows.limit is None and not (self._leaving or self.unresponsive)
 
     @property
     def in_hand(self) -> int:
@@ -84,7 +90,7 @@ class Shard(RabbitMQSubscription):
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         """Requeues these deliveries by giving up the whole shard, which preserves their order."""
-        self._kept += sum(self.holds(delivery.tag) for delivery in deliveries)
+        self._kept += [delivery for delivery in deliveries if self.holds(delivery.tag)]
         if not self._leaving:
             self.give_up()
 
@@ -92,6 +98,11 @@ class Shard(RabbitMQSubscription):
         """Stops consuming the shard, once its running events have ended."""
         self.wanted = None
         self._session.realign(self)
+
+    def _expect_delivery(self) -> None:
+        """Gives the shard up, unless a delivery soon proves that this session is its active consumer."""
+        if self._deadline is None:
+            self._deadline = asyncio.get_running_loop().call_later(STANDBY_TIMEOUT, self.give_up)
 
     async def _leave(self, channel: Channel) -> None:
         """Waits until the shard has all acknowledgements (see ``Channel.close``), and cancels the consumer of urgent
@@ -105,7 +116,7 @@ class Shard(RabbitMQSubscription):
 
     def _clear(self) -> None:
         super()._clear()
-        self._kept = 0
+        self._kept = []
         self.received = self._active = self._inherited = False
         self._probe = None
         self._end_wait()
@@ -125,12 +136,11 @@ class Shard(RabbitMQSubscription):
         loop = asyncio.get_running_loop()
         self._note_inheritance(deliveries)
         if self._leaving or not self.should_consume:
-            self._kept += len(deliveries)
+            self._kept += deliveries
             return
         if not self._active:
             self._waiting += deliveries
-            if self._deadline is None:
-                self._deadline = loop.call_later(STANDBY_TIMEOUT, self.give_up)
+            self._expect_delivery()
             self._session.realign(self)
             return
         deliveries = self._end_wait() + deliveries
@@ -167,6 +177,9 @@ class Shard(RabbitMQSubscription):
         active consumer, which RabbitMQ does not report: if the shard is empty, the first urgent event is moved into
         it, where only the active consumer receives it."""
         await super().align(connection)
+        if self.is_offered and not self._active:
+            self._expect_delivery()
+        self.is_offered = False
         if self._needs_probe:
             ready, _ = await self._session.count(connection, self.queue)
             if not ready and self._needs_probe:
@@ -188,17 +201,44 @@ class Shard(RabbitMQSubscription):
         if self.windows.limit is None:
             await super()._change(limit)
             return
-        channel = self._channel
+        channel = self._get_channel()
         self._leaving = True
-        self._kept += len(self._end_wait())
+        self._kept += self._end_wait()
         try:
             self._session.listener.on_recall(self.events_of, lambda delivery: delivery.tag.subscription is self)
-            while channel is self._channel and self._acks.in_hand > self._kept:
-                await asyncio.sleep(DRAIN_INTERVAL)
+            if self._session.has_only_rate(self.events_of):
+                await self._offer_until_drained(channel)
+            else:
+                await self._drain(channel, math.inf)
             if channel is self._channel:
                 await self.close()
         finally:
             self._leaving = False
+
+    async def _drain(self, channel: Channel, timeout: float) -> bool:
+        """Waits until none of the channel's events is running. Returns False if one still is after ``timeout``."""
+        loop = channel.connection.loop
+        deadline = loop.time() + timeout
+        while channel is self._channel and self._acks.in_hand > len(self._kept):
+            if loop.time() >= deadline:
+                return False
+            await asyncio.sleep(DRAIN_INTERVAL)
+        return True
+
+    async def _offer_until_drained(self, channel: Channel) -> None:
+        """Cancels the consumers and requeues the events that have not started. Until the running ones have ended, it
+        offers the shard whenever the count of consumers shows no successor."""
+        fewest_consumers = math.inf
+        while not await self._drain(channel, OFFER_INTERVAL):
+            await super()._change(None)
+            self._returning += self._kept
+            self._kept = []
+            await self._requeue()
+            with suppress(BrokerError):  # The running events stay valid, and the next pass tries again.
+                _, consumers = await self._session.count(channel.connection, self.queue)
+                if consumers <= fewest_consumers:
+                    fewest_consumers = consumers
+                    self._session.offer(self.queue)
 
 
 class ShardShare:
@@ -261,6 +301,12 @@ class ShardShare:
         elif quiet_shards and await self._take_up(1, connection):
             # A shard had no consumer, so another may have two, and this session may be the inactive one.
             random.choice(quiet_shards).give_up()
+
+    def accept(self, shard: Shard) -> None:
+        """Takes a shard that another session offers. If several sessions accept it, all but one give it up again."""
+        if shard.idle and self._main.should_consume:
+            shard.is_offered = True
+            self._take(shard)
 
     async def _take_up(self, limit: int, connection: AMQPConnection) -> int:
         """Takes up to ``limit`` unconsumed shards, and returns how many. RabbitMQ counts only active consumers."""
