@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import psycopg
 
-from postroom.brokers.lines.subscription import LineStore
+from postroom.brokers.lines.store import LineStore
 from postroom.brokers.sqlite import connection as sqlite_connection
 from postroom.brokers.sqlite.schema import NOW
 from postroom.brokers.tables.session_thread import SessionThread

@@ -8,7 +8,7 @@ import pytest
 from postroom.base.policy.key_rules import KeyRules, Throttle
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.lines import subscription
+from postroom.brokers.lines import filing
 from postroom.brokers.postgresql import lines, sweep
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import ids, messages
@@ -19,7 +19,7 @@ FAIR = KeyRules(fair=True)
 
 
 def test_a_large_transaction_that_commits_late_is_filed_in_pages(site, broker, queue, monkeypatch):
-    monkeypatch.setattr(subscription, "FILING_BATCH_SIZE", 10)
+    monkeypatch.setattr(filing, "FILING_BATCH_SIZE", 10)
     monkeypatch.setattr(lines, "MIN_BATCH_SIZE", 10)
     broker.declare(queue)
     consumer = site.consumer()

@@ -11,38 +11,29 @@ queue. It has the right of way, and the lines are built again when it has left.
 import math
 import random
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
-from msgspec import Struct, field, structs
+from msgspec import Struct, field
 
-from postroom.base.policy.controls import Control
-from postroom.base.policy.key_rules import KeyRules, LimitedLines
+from postroom.base.policy.key_rules import LimitedLines
 from postroom.base.policy.report import KeyBacklog
-from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery, KeyDemand
 
 from .backlog import describe_backlog
-from .controls import LineLimits
-from .events import Arrival, ClaimedEvent, TakenEvent
+from .cache import LinesCache
+from .events import TakenEvent
+from .filing import Filer
+from .held_events import HeldEvents
 from .lines import Lines
-from .rows import Head, RowChange, decode_head
+from .store import RECONCILE_INTERVAL, LineStore, RoundConflict, RoundStart
 from .tree import DUPLICATES
 
-E = TypeVar("E", Arrival, ClaimedEvent)
-
-FILING_BATCH_SIZE: Final = 2000
-BODIES_BATCH_SIZE: Final = 100
-MAX_FILING_WAIT: Final = 1.0
-"""Seconds for which a queue with ``unique_by`` starts nothing while a burst is filed, which may have duplicates."""
 MAX_DELAY: Final = 0.05
 """Seconds for which a session with enough to do postpones a round, so that it covers more events."""
 LATE_TIMER: Final = 0.25
 """Seconds that a session leaves a timer to the session that has set it."""
-RECONCILE_INTERVAL: Final = 0.5
 STOPPING_POLL_INTERVAL: Final = 0.1
 """Seconds between the rounds of a stopping session that files events. No publisher wakes such a session."""
 MAX_LAST_ROUNDS: Final = 20
@@ -56,96 +47,6 @@ MAX_DUPLICATES: Final = 250
 FIRST_BATCH_SIZE: Final = 100
 MAX_BATCH_SIZE: Final = 1000
 MAX_BATCH_BYTES: Final = 16 * 2**20
-CLOCK_SET_BACK: Final = 60.0
-"""Seconds by which the broker's clock must have been set back for the timers to be discarded."""
-
-
-class RoundConflict(Exception):
-    """Another session has changed the lines during this round, or has reserved them."""
-
-
-class RoundStart(Struct, frozen=True):
-    """The state of the queue at the beginning of a round. ``now`` is the broker's time."""
-
-    now: float
-    version: int | None
-    head: bytes | None
-    """The stored head. It may be left out if the session knows this version."""
-    subscribers: frozenset[int]
-    """The sessions that consume the queue through its lines."""
-    is_paused: bool
-    has_foreign: bool = False
-    """Whether a session consumes the queue without the lines."""
-    holders: frozenset[int] = frozenset()
-    """Other sessions that hold events, if they can take them unnoticed."""
-    controls_version: int = 0
-    """The highest version among the queue's controls."""
-
-
-class LineStore(ABC):
-    """A broker's storage of one queue's lines, for the session ``holder``. It implements ``RowSource`` and
-    ``ControlSource``. Any method may raise RoundConflict, or the errors of the broker's driver."""
-
-    holder: int
-    retry_check = 3.0
-    """Seconds between a line's checks of whether the retry that it awaits has been cancelled or made due."""
-    reconcile_interval = RECONCILE_INTERVAL
-    """The least seconds between two calls of ``claims`` for sessions that may no longer report."""
-
-    def transaction(self) -> AbstractContextManager[object]:
-        """Returns the context in which a round runs."""
-        return nullcontext()
-
-    @abstractmethod
-    def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
-        """Begins a round. With ``is_urgent``, earlier ones have failed, and other sessions should let it finish."""
-
-    @abstractmethod
-    def read(self, keys: Collection[str]) -> Mapping[str, bytes]: ...
-
-    @abstractmethod
-    def timers(self, since: float, limit: int) -> list[tuple[str, float]]: ...
-
-    @abstractmethod
-    def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]: ...
-
-    @abstractmethod
-    def controls(self, keys: Collection[str]) -> Sequence[Control]: ...
-
-    @abstractmethod
-    def changed_controls(self, after: int, limit: int) -> Sequence[Control]: ...
-
-    @abstractmethod
-    def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
-        """Returns the bodies of those events that still exist."""
-
-    @abstractmethod
-    def claims(self) -> list[ClaimedEvent]:
-        """Returns the queue's events that sessions hold, or have left behind."""
-
-    @abstractmethod
-    def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
-        """Returns about ``limit`` events that are not filed yet, and whether there may be more. Advances the cursor,
-        which is empty for new lines."""
-
-    @abstractmethod
-    def commit(
-        self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
-    ) -> tuple[int | None, dict[int, Delivery]]:
-        """Stores the rows, and claims the events. Returns the new version, and the deliveries of the events that
-        still exist, by number. If there are events to claim, ``rows`` has at least the head."""
-
-    @abstractmethod
-    def discard(self) -> None:
-        """Makes the next round build the lines again."""
-
-    def withdraw(self) -> None:  # noqa: B027 - optional
-        """Lets foreign sessions take events, because this one holds none and takes none. Called after the
-        transaction."""
-
-    @abstractmethod
-    def wake_others(self) -> None:
-        """Makes the other subscribers begin a round. Called after the transaction."""
 
 
 class LinesState(Struct, frozen=True):
@@ -169,178 +70,6 @@ class RoundOutcome(Struct):
     """Whether an event is left that this session could start."""
     timer: float = math.inf
     """The broker's time at which the clock alone may let an event start."""
-
-
-class HeldEvents:
-    """The events that the session ``holder`` holds, and what has become of them since its last round."""
-
-    def __init__(self, holder: int, recall: Callable[[set[Delivery]], None]) -> None:
-        self._holder = holder
-        self._recall = recall
-        self.deliveries: dict[int, Delivery] = {}
-        self.skips_cancelled = False
-        # The next round stores these four.
-        self.deleted_numbers: set[int] = set()
-        self.retry_delays: dict[int, float] = {}
-        self.hold_seconds: dict[str, float] = {}
-        self._unstarted_numbers: set[int] = set()  # These events were released without using their rate.
-
-    def forget(self, numbers: Iterable[int]) -> None:
-        for number in numbers:
-            delivery = self.deliveries.pop(number, None)
-            if delivery is not None and delivery.is_unstarted:
-                self._unstarted_numbers.add(number)
-
-    def release(self, lines: Lines) -> None:
-        """Takes the events that the session no longer holds out of its hand."""
-        holder = self._holder
-        released_numbers = lines.held_events(holder).keys() - self.deliveries.keys()
-        lines.refund(holder, released_numbers & self._unstarted_numbers)
-        lines.release(holder, released_numbers & self.deleted_numbers)
-        for number in released_numbers - self.deleted_numbers:
-            if number in self.retry_delays:
-                lines.put_back(holder, number, returns=0, delay=self.retry_delays[number])
-            else:
-                lines.put_back(holder, number)
-
-    def owns_unique_key(self, lines: Lines) -> bool:
-        """Returns whether the session holds an event with ``keep="first"``. Its duplicates are recognised only if
-        they are filed before it ends."""
-        for delivery in self.deliveries.values():
-            uniqueness = lines.rules.uniqueness_of(delivery.message.headers)
-            if uniqueness is not None and uniqueness.keep == "first":
-                return True
-        return False
-
-    def announce_limits(
-        self, limits: Mapping[int, LimitedLines | None], new_deliveries: Mapping[int, Delivery]
-    ) -> None:
-        """Gives the deliveries their limits, and recalls those that the session has received under others."""
-        outdated_deliveries = set()
-        for number, limited_lines in limits.items():
-            if number in new_deliveries:
-                new_deliveries[number].limits = limited_lines
-            elif number in self.deliveries and self.deliveries[number].limits != limited_lines:
-                self.deliveries[number].limits = limited_lines
-                outdated_deliveries.add(self.deliveries[number])
-        if outdated_deliveries:
-            self._recall(outdated_deliveries)
-
-    def record_round(self, taken: Sequence[TakenEvent], deliveries: Mapping[int, Delivery]) -> None:
-        self._unstarted_numbers.clear()
-        self.hold_seconds.clear()
-        self.deliveries.update(deliveries)
-        self.retry_delays.clear()
-        self.deleted_numbers = {event.number for event in taken} - deliveries.keys()  # These were cancelled.
-        if self.deleted_numbers:
-            self.skips_cancelled = True
-        elif deliveries:
-            self.skips_cancelled = False
-
-
-class Filer:
-    """Files a queue's new events into its lines, a batch in each round."""
-
-    def __init__(self, store: LineStore) -> None:
-        self._store = store
-        self.has_arrivals = True
-        self._burst_began: float | None = None
-
-    def file(self, lines: Lines) -> bool:
-        """Files a batch, and returns whether more may be left."""
-        arrivals, has_more = self._store.arrivals(lines.cursor(), FILING_BATCH_SIZE)
-        lines.add_arrivals(self.add_missing_keys(arrivals, lines.rules))
-        if not has_more:
-            self._burst_began = None
-        elif self._burst_began is None:
-            self._burst_began = time.monotonic()
-        return has_more
-
-    def is_burst_recent(self) -> bool:
-        return time.monotonic() < (self._burst_began or 0.0) + MAX_FILING_WAIT
-
-    def add_missing_keys(self, events: list[E], rules: KeyRules) -> list[E]:
-        """Reads missing keys from the payloads, so that a new option also applies to the existing backlog."""
-        incomplete_events = {event.number: event for event in events if rules.lacks_keys(event.headers)}
-        if not incomplete_events:
-            return events
-        numbers = list(incomplete_events)
-        for offset in range(0, len(numbers), BODIES_BATCH_SIZE):
-            bodies = self._store.bodies(numbers[offset : offset + BODIES_BATCH_SIZE])
-            for number, body in bodies.items():
-                event = incomplete_events[number]
-                incomplete_events[number] = structs.replace(event, headers=rules.with_keys(event.headers, body))
-        return [incomplete_events.get(event.number, event) for event in events]
-
-
-class LinesCache:
-    """Keeps ``lines`` and their stored ``version`` from one round to the next, and loads or builds them again."""
-
-    def __init__(self, store: LineStore, filer: Filer, rules: KeyRules, *, is_stopping: bool) -> None:
-        self.lines: Lines | None = None
-        self.version: int | None = None
-        self._store = store
-        self._filer = filer
-        self._rules = rules
-        self._is_stopping = is_stopping
-        self._limits = LineLimits(store, rules, version=0)
-
-    def change(self, rules: KeyRules, *, is_stopping: bool) -> None:
-        if rules != self._rules or is_stopping != self._is_stopping:
-            self.lines = None
-        self._rules = rules
-        self._is_stopping = is_stopping
-
-    def open(self, start: RoundStart, cached_lines: Lines | None) -> Lines | None:
-        """Returns the current lines, which are built again if necessary, or None if this session must step aside."""
-        if start.has_foreign:
-            return None
-        lines = self._load(start, cached_lines)
-        if lines is None or start.now < lines.head.saved_at - CLOCK_SET_BACK:
-            return self._rebuild(start, outdated_lines=None)
-        # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
-        if self._store.holder == max(start.subscribers, default=None):
-            rules = self._rules
-            if rules.total is not None and lines.head.rules == structs.replace(rules, total=None):
-                lines.head.rules = rules  # Release 0.6 drops the total whenever it saves the head.
-            if lines.head.rules != rules:
-                return self._rebuild(start, outdated_lines=lines)
-        if not start.holders.issubset(lines.head.holders):  # A session has taken events without the lines.
-            return self._rebuild(start, outdated_lines=lines)
-        lines.begin(start.now)
-        return lines
-
-    def _load(self, start: RoundStart, cached_lines: Lines | None) -> Lines | None:
-        """Returns the cached lines if they are current, or else the stored ones. Returns None if there are none."""
-        # A session that has kept taking events has missed no deletion of controls, so it can keep the unchanged ones.
-        if cached_lines is not None and not self._is_stopping and self._limits.version < start.controls_version:
-            self._limits.advance_to(start.controls_version)
-        if cached_lines is None or start.version != self.version:
-            head = decode_head(start.head)
-        elif cached_lines.limits.version != start.controls_version:
-            head = cached_lines.head
-        else:
-            return cached_lines
-        if head is None:
-            return None
-        # A stopping session must follow the rules of those that take events, which may be newer than its own.
-        rules = head.rules if self._is_stopping else self._rules
-        return self._make_lines(rules, head, start)
-
-    def _rebuild(self, start: RoundStart, outdated_lines: Lines | None) -> Lines | None:
-        """Returns new lines that know the events which sessions hold. Returns None if this one is no subscriber."""
-        if self._store.holder not in start.subscribers:
-            return None
-        lines = self._make_lines(self._rules, None, start)
-        lines.begin(start.now)
-        lines.inherit(self._filer.add_missing_keys(self._store.claims(), self._rules), outdated_lines)
-        self._filer.has_arrivals = True
-        return lines
-
-    def _make_lines(self, rules: KeyRules, head: Head | None, start: RoundStart) -> Lines:
-        if self._limits.rules != rules or self._limits.version != start.controls_version:
-            self._limits = LineLimits(self._store, rules, start.controls_version)
-        return Lines(self._store, self._limits, head, self._store.retry_check)
 
 
 class BatchSize:

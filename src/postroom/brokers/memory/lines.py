@@ -13,7 +13,7 @@ from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.lines.events import Arrival, ClaimedEvent, TakenEvent
 from postroom.brokers.lines.rows import HEAD, RowChange, decode_head
-from postroom.brokers.lines.subscription import LineStore, RoundStart
+from postroom.brokers.lines.store import LineStore, RoundStart
 from postroom.brokers.session import Delivery
 
 from .controls import StoredControls

@@ -18,7 +18,7 @@ from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers
 from postroom.brokers.lines.events import Arrival, ClaimedEvent, TakenEvent
 from postroom.brokers.lines.rows import RowChange
-from postroom.brokers.lines.subscription import LineStore, RoundStart
+from postroom.brokers.lines.store import LineStore, RoundStart
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import SessionLost
 from postroom.brokers.tables.columns import valid

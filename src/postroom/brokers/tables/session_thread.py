@@ -11,7 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Generic
 
-from postroom.brokers.lines.subscription import KeyedSubscription, LineStore
+from postroom.brokers.lines.store import LineStore
+from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 
