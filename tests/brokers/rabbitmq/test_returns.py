@@ -32,6 +32,20 @@ def test_restarts_and_looks_count_as_one_return_and_keep_the_order(broker):
 
 
 @pytest.mark.rabbitmq
+@pytest.mark.medium
+def test_many_prefetched_events_keep_their_order_when_they_are_given_back(broker, monkeypatch):
+    monkeypatch.setattr("postroom.brokers.rabbitmq.subscription.REQUEUE_INTERVAL", 0.2)  # for a busy machine
+    queue, events = new_queue(), messages(150)
+    broker.publish(queue, events, 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        deliveries = consumer.take(queue, 150)
+        consumer.unsubscribe(queue)
+        consumer.give_back(deliveries)
+        assert until(lambda: broker.figures(queue).ready == 150, 30)
+        assert ids(consumer.take(queue, 150)) == ids(events)
+
+
+@pytest.mark.rabbitmq
 @pytest.mark.slow
 def test_a_shard_that_moves_often_counts_one_return(broker):
     queue = new_queue()

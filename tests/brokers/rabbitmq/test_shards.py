@@ -267,19 +267,20 @@ def limited_events(count: int) -> list[Message]:
 
 
 @pytest.mark.slow
-def test_a_queue_with_only_a_rate_goes_on_while_stopping_consumers_finish_their_events(broker, queue) -> None:
-    sent = limited_events(30)
+def test_a_queue_with_only_a_rate_goes_on_while_stopping_consumers_finish(broker, queue, monkeypatch) -> None:
+    monkeypatch.setattr("postroom.brokers.rabbitmq.subscription.REQUEUE_INTERVAL", 0.2)  # for a busy machine
+    sent = limited_events(200)
     broker.publish(queue, sent, 0, 30)
     with ExitStack() as stack:
         consumers = [stack.enter_context(closing(Consumer(broker))) for _ in range(3)]
         running = []
         for consumer in consumers:
-            consumer.subscribe_keyed(queue, 10, ONLY_A_RATE)
+            consumer.subscribe_keyed(queue, 200, ONLY_A_RATE)
             running += consumer.next(queue, 1)
             consumer.unsubscribe(queue)
         last = stack.enter_context(closing(Consumer(broker)))
-        last.subscribe_keyed(queue, 30, ONLY_A_RATE)
-        others = last.next(queue, 27)
+        last.subscribe_keyed(queue, 200, ONLY_A_RATE)
+        others = last.next(queue, 197)
         assert ids(running + others) == ids(sent)
         for consumer, delivery in zip(consumers, running, strict=True):
             consumer.ack([delivery])

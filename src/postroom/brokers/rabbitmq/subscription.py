@@ -23,6 +23,8 @@ from .window import ResizeTimer, Window, Windows
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
 QUIET_TIMEOUT: Final = 0.05  # seconds in which the deliveries in flight arrive
 QUIET_INTERVAL: Final = 0.002  # seconds between checks whether they have
+REQUEUE_BATCH_SIZE: Final = 16
+REQUEUE_INTERVAL: Final = 0.02  # seconds between two batches, in which RabbitMQ stores the first
 HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
 
 
@@ -459,9 +461,19 @@ class RabbitMQSubscription:
 
     async def _requeue(self) -> None:
         """Requeues the deliveries that were given back. One that may be near a policy's delivery limit is replaced by
-        a copy instead."""
+        a copy instead.
+
+        A busy quorum queue merges requests to requeue, and shuffles the events if it merges more than 32. So after
+        unsubscribing, when all prefetched events return, this requeues them in small batches."""
         deliveries, self._returning = self._returning, []
         await self._session.return_notes.note_returned(deliveries)
+        while self.windows.limit is None and len(deliveries) > REQUEUE_BATCH_SIZE:
+            self._requeue_now(deliveries[:REQUEUE_BATCH_SIZE])
+            del deliveries[:REQUEUE_BATCH_SIZE]
+            await asyncio.sleep(REQUEUE_INTERVAL)
+        self._requeue_now(deliveries)
+
+    def _requeue_now(self, deliveries: list[Delivery]) -> None:
         numbers = []
         for delivery in deliveries:
             if not self.holds(delivery.tag):
