@@ -256,13 +256,16 @@ def list_queues_in_broker(
         report_error = str(error)
     states = []
     for queue, answer in answers.items():
-        state = _combine_with_reports(queue, answer, reports_by_queue[queue])
-        state.asked = queue in expected_consumers
+        is_asked = queue in expected_consumers
+        state = _combine_with_reports(queue, answer, reports_by_queue[queue], is_asked=is_asked)
+        state.asked = is_asked
         states.append(state)
     return QueueListing(states, delayed=None, report_error=report_error)
 
 
-def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: list[ConsumerReport]) -> ListedQueue:
+def _combine_with_reports(
+    queue: str, answer: Figures | BrokerError, reports: list[ConsumerReport], *, is_asked: bool
+) -> ListedQueue:
     """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
     if isinstance(answer, Figures):
         figures = answer
@@ -275,7 +278,8 @@ def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: li
 
     if reports and figures.rate is None:
         figures = structs.replace(figures, rate=sum(report.rate for report in reports))
-    if figures.in_hand is None and len(reports) >= figures.consumers:
+    may_lack_reports = figures.paused and not is_asked  # RabbitMQ counts no consumers of a paused queue.
+    if figures.in_hand is None and len(reports) >= figures.consumers and not may_lack_reports:
         figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
     figures = _correct_for_events_not_due(figures, reports)
     if figures.delayed is not None and figures.delayed < count_postponed(reports):
@@ -337,8 +341,8 @@ def running_count(state: ListedQueue) -> int | None:
     """Returns how many events have started. Only consumers know that, so it is unknown if one has not answered."""
     figures = state.figures_or_empty
     expected_reports = figures.consumers
-    if figures.in_hand:
-        expected_reports = max(expected_reports, 1)  # The broker does not count a consumer that is stopping.
+    if figures.in_hand or figures.paused:
+        expected_reports = max(expected_reports, 1)  # The broker may not count a consumer that stops or pauses.
     if len(state.reports) < expected_reports:
         return 0 if figures.in_hand == 0 else None
     return sum(report.started for report in state.reports)
