@@ -3,6 +3,9 @@ refuses the mail (550), cuts the connection, also after it has accepted the mail
 
 Held if every recipient gets exactly one Message-ID, exactly the refused mails are dead letters, with the server's
 words, and a single mail does not wait for the invitations that were published before it.
+
+The refusal names no recipient, so the worker buries a mail only once others go through. A second mailing follows the
+invitations, because the last of them may be too few to show that.
 """
 
 import random
@@ -62,16 +65,22 @@ def _soak(here: Scene, server: MailServer, faults: Faults, timeout: str, result:
         "MAIL_PORT": str(server.port),
         "MAIL_TIMEOUT": timeout,
     }
-    for command in (["django", "migrate", "-v0"], ["soaks.apps.invitations.invite", str(len(faults.guests))]):
-        if here.start("-m", *command, **site).wait(STARTUP_TIMEOUT) != 0:
-            raise RuntimeError(f"{command[0]} failed:\n{here.log()[-3000:]}")
+
+    def run_module(module: str, *arguments: str) -> None:
+        if here.start("-m", module, *arguments, **site).wait(STARTUP_TIMEOUT) != 0:
+            raise RuntimeError(f"{module} failed:\n{here.log()[-3000:]}")
+
+    run_module("django", "migrate", "-v0")
+    run_module("soaks.apps.invitations.invite", str(len(faults.guests)))
     progress("the invitations are published")
     started = time.monotonic()
     consumer = here.start("-m", "postroom", "process_queue", "--all", "--app", "django", **site)
     broker = here.broker()
 
     arriving = 2 + len(faults.guests) - len(faults.refused) + faults.twice
-    ended = until(lambda: len(server.received) >= arriving and broker.figures(QUEUE).dead >= len(faults.refused), 600)
+    have_all_arrived = until(lambda: len(server.received) >= arriving, 600)
+    run_module("soaks.apps.invitations.remind")
+    ended = have_all_arrived and until(lambda: broker.figures(QUEUE).dead >= len(faults.refused), 120)
     result.note(seconds=round(time.monotonic() - started, 1), sessions=server.sessions)
     statuses = here.stop([consumer])
     ids = defaultdict(set)
