@@ -3,7 +3,6 @@
 All checks share one shop with two workers. Its database is PostgreSQL, on which transactions can overlap."""
 
 import itertools
-import threading
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +12,7 @@ import pytest
 import postroom.processors
 from testbed.push_services import GOOGLE_LOGIN, MOZILLA, Reply
 from testbed.waiting import STARTUP_TIMEOUT
-from tests.processors.all_apps import BROKERS, PATIENCE, new_database, open_shop
+from tests.processors.all_apps import BROKERS, new_database, open_shop
 
 WORKERS = 2
 SLOW_ITEMS = WORKERS + 1
@@ -296,21 +295,12 @@ def a_push_overtakes_an_announcement(shop):
     services = shop.push_services
     everybody = shop.call("add_users", "reader", "apns", 1000)
     chatter = shop.call("add_user", "chatter", "apns", "c" * 64)
-    has_begun, is_single_sent, has_single_arrived = threading.Event(), threading.Event(), threading.Event()
-
-    def answer_slowly(request):
-        has_begun.set()
-        is_single_sent.wait(PATIENCE)
-        if b"A message" in request.body:
-            has_single_arrived.set()
-        has_single_arrived.wait(0.01)
-
-    services.fault = answer_slowly
+    services.latency = 3.0  # The announcement then takes 15 s or more.
     shop.call("send_push", everybody, "An announcement")
-    shop.until(has_begun.is_set, "the announcement does not begin")
+    wait_for_pushes(shop, "An announcement")
     shop.call("send_push", chatter, "A message")
-    is_single_sent.set()
     wait_for_pushes(shop, "A message")
+    services.latency = 0.0
     wait_for_pushes(shop, "An announcement", len(everybody))
     titles = services.titles()
     assert titles[: titles.index("A message")].count("An announcement") < 0.7 * len(everybody)
