@@ -191,15 +191,20 @@ def flow_cancel(round: Round) -> Findings:
 def checkpoints_left(round: Round) -> Findings:
     """In the end only dead flows have checkpoints. Notifications for a flow that never began may be kept too, and
     so may the result of ``run.once`` from a consumer that had lost the flow. So may the tombstone of a cancelled
-    event, and the mark by which ``erase`` finds a flow again. All of these expire."""
+    event, and the mark by which ``erase`` finds a running job again. All of these expire."""
     flows = {flow.id: flow for flow in round.flows}
+    erased_ids = {
+        event.id for event in round.events if any(removal.call.action == "erase" for removal in event.removals)
+    }
     for event, steps in round.state.checkpoints.items():
         flow = flows.get(event)
         never_began = flow is not None and (flow.may_be_cancelled or not reasons.exists(round, flow))
         is_overtaken = flow is not None and any(reasons.for_a_lost_flow(round, flow, run) for run in flow.runs)
         others = steps
         if flow is not None and flow.may_be_cancelled:
-            others = [step for step in steps if step != "!-cancelled" and not step.startswith("!|erased ")]
+            others = [step for step in steps if step != "!-cancelled"]
+        if event in erased_ids:
+            others = [step for step in steps if not step.startswith("!|erased ")]
         if not all((never_began and step[0] == "?") or (is_overtaken and step[0] == "!") for step in others):
             yield f"{event} is not dead, but has the rows {steps}", [flow] if flow else []
 

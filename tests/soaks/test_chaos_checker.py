@@ -353,6 +353,13 @@ class TestRemovals:
         assert Story().publish("a", customer=customer).remove(action, 10, ["a"]).broken() == broken
 
     @pytest.mark.medium
+    @pytest.mark.parametrize(("customer", "broken"), [(ADA, []), (BYSTANDERS[0], ["checkpoints_left"])])
+    def test_an_erasure_marks_only_adas_running_jobs(self, customer, broken):
+        story = Story().publish("a", customer=customer).run("a", 1).remove("erase", 1)
+        story.state.checkpoints["a"] = ["!|erased 0123456789abcdef"]
+        assert story.broken() == broken
+
+    @pytest.mark.medium
     def test_only_events_of_the_named_queue_are_selected(self):
         story = Story().publish("a", queue="other", customer=ADA).remove("cancel", 10, ["a"])
         story.plan.workloads.append(Workload(queue="other"))
