@@ -158,6 +158,14 @@ class Session(ABC):
         Returns False if the connection was lost: the original is then redelivered, and perhaps the copy too. Raises
         Refused, in which case the session still holds the event."""
 
+    async def put_back(self, delivery: Delivery, headers: Headers) -> bool:
+        """Requeues an event with these headers and without the record of its start, ahead of the newer events.
+        Returns and raises like ``reschedule``. A broker that cannot ``note`` all headers must override this."""
+        is_noted = await self.note(delivery, headers)
+        if is_noted:
+            self.give_back([delivery])
+        return is_noted
+
     @abstractmethod
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         """Moves the event to the queue's dead letters, with these headers. Returns and raises like ``reschedule``."""

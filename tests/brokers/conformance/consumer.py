@@ -122,6 +122,15 @@ class Consumer:
     def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         return self._run(self._session.reschedule(delivery, headers, delay))
 
+    def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
+        return self._run(self._session.note_starts(deliveries))
+
+    def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
+        return self._run(self._session.started(deliveries))
+
+    def put_back(self, delivery: Delivery, headers: Headers) -> bool:
+        return self._run(self._session.put_back(delivery, headers))
+
     def bury(self, delivery: Delivery, headers: Headers) -> bool:
         return self._run(self._session.bury(delivery, headers))
 

@@ -88,6 +88,21 @@ def test_given_back_events_are_where_they_were(site: Site, broker: Broker, queue
         assert [delivery.returns for delivery in again] == [0] * 6
 
 
+def test_an_event_that_is_put_back_stays_ahead_and_has_not_started(site: Site, broker: Broker, queue: str) -> None:
+    broker.publish(queue, sent := messages(6), 0, 30)
+    consumer = site.consumer()
+    deliveries = consumer.take(queue, 2)
+    assert consumer.note_starts(deliveries)
+    consumer.unsubscribe(queue)
+    for delivery in deliveries:
+        assert consumer.put_back(delivery, wire_headers.rescheduled(delivery.message.headers))
+    eventually(lambda: broker.figures(queue).ready == 6, "all are ready")
+    other = site.consumer()
+    again = other.take(queue, 6)
+    assert ids(again) == ids(sent)
+    assert not other.started(again)
+
+
 def test_closing_gives_back_what_is_in_hand(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := messages(6), 0, 30)
     consumer = site.consumer()

@@ -118,13 +118,13 @@ class RabbitMQSubscription:
         self._ack_sender = AckSender(lambda: self._channel, self._is_lowering_prefetch)
         self._resize_timer = ResizeTimer(self.windows, lambda: session.realign(self))
         self._channel: Channel | None = None
-        self._may_not_take_urgent = False
+        self.may_not_take_urgent = False
         self._clear()
 
     def _clear(self) -> None:
         self._channel = None
         self.windows.clear()
-        if self._may_not_take_urgent:
+        if self.may_not_take_urgent:
             self.windows.has_urgent = False
         self._resize_timer.is_due = False
         self._resize_timer.cancel()
@@ -242,7 +242,7 @@ class RabbitMQSubscription:
 
     def look_for_urgent(self) -> None:
         """Makes the next ``align`` check whether the urgent queue has been created."""
-        if not self._may_not_take_urgent:
+        if not self.may_not_take_urgent:
             self.windows.has_urgent = self.windows.has_urgent or None
 
     async def _find_urgent(self, connection: AMQPConnection) -> None:
@@ -330,7 +330,7 @@ class RabbitMQSubscription:
             await channel.call("basic_consume", queue=window.queue, consumer_tag=consumer, arguments=arguments)
         except BrokerError as error:
             if isinstance(error, NotPermitted) and window.queue != self.queue:
-                self._may_not_take_urgent = True  # This has closed the channel, so it is tried only once.
+                self.may_not_take_urgent = True  # This has closed the channel, so it is tried only once.
             if may_lack_leader(error, channel.connection):
                 self.unresponsive = window.queue
             raise

@@ -359,12 +359,13 @@ class Settlement:
 
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
         """Returns unstarted events to the broker. A suspect that need not keep its place is marked, so that any
-        consumer isolates it. An event whose start may have been recorded is replaced by a copy."""
+        consumer isolates it. An event whose start may have been recorded returns without that record."""
         unchanged_events = []
         for event in events:
             queue = self._queues[event.delivery.queue]
             queue.gate.note_returned(event)
-            if event.is_start_recorded:  # A copy has no record of a start.
+            if event.is_start_recorded:
+                event.keeps_place = True
                 self._carry_out(event, RescheduleVerdict(h.rescheduled(event.delivery.message.headers), 0.0))
             elif queue.recovery.must_mark(event):
                 self.mark_suspect(event)
@@ -442,7 +443,9 @@ class Settlement:
                     self._postpone_burial(event, verdict, problem)
                 return
         try:
-            is_stored = await self._store(delivery, self._with_due_time(event, verdict))
+            is_stored = await self._store(
+                delivery, self._with_due_time(event, verdict), keeps_place=event.keeps_place
+            )
         except Exception as error:
             log.exception(
                 "job %s cannot be put back in the broker, so it becomes a dead letter without its headers. Fix the "
@@ -458,7 +461,7 @@ class Settlement:
                 headers = policy.make_burial(delivery.message.headers, reason, "", self.moment()).headers
                 if not hooks_have_run:
                     await self._require_burial_record(delivery, headers)
-                is_stored = await self._store(delivery, verdict)
+                is_stored = await self._store(delivery, verdict, keeps_place=False)
             except Exception:
                 log.exception(
                     "job %s cannot be stored as a dead letter either, so it returns to its queue in %g s and will "
@@ -495,12 +498,14 @@ class Settlement:
             return verdict
         return RescheduleVerdict(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
 
-    async def _store(self, delivery: Delivery, verdict: RescheduleVerdict | BuryVerdict) -> bool:
+    async def _store(self, delivery: Delivery, verdict: RescheduleVerdict | BuryVerdict, keeps_place: bool) -> bool:
         """Has the broker store the retry or the dead letter, and returns whether it has."""
         if isinstance(verdict, RescheduleVerdict):
             if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
                 delivery.is_unstarted = True
             self.delayed_ticks.add(delivery.queue, delivery.message.id, verdict.delay)
+            if keeps_place:
+                return await self._session.put_back(delivery, verdict.headers)
             return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
         return await self._session.bury(delivery, verdict.headers)
 
