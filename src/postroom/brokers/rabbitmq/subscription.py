@@ -1,14 +1,15 @@
 """A session's subscription to one queue: a channel, the AMQP consumers on it, and the unsettled deliveries."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery, Listener
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, SettingsError
 
 from . import adoption, delays, due_times, messages, returns, topology
 from .ack_timeout import CONSUMER_TIMEOUT
@@ -114,17 +115,19 @@ class RabbitMQSubscription:
         self._session = session
         self._void: asyncio.Future[None] | None = None
         self._align_lock = asyncio.Lock()
+        self._declaring_urgent = asyncio.Lock()  # keeps the callers of ``ensure_urgent`` in order
         self._consumers = 0
         self._ack_sender = AckSender(lambda: self._channel, self._is_lowering_prefetch)
         self._resize_timer = ResizeTimer(self.windows, lambda: session.realign(self))
         self._channel: Channel | None = None
-        self.may_not_take_urgent = False
+        self._may_not_take_urgent = False
         self._clear()
 
     def _clear(self) -> None:
         self._channel = None
         self.windows.clear()
-        if self.may_not_take_urgent:
+        self._is_urgent_declared: bool | None = None  # not tried yet
+        if self._may_not_take_urgent:
             self.windows.has_urgent = False
         self._resize_timer.is_due = False
         self._resize_timer.cancel()
@@ -242,8 +245,20 @@ class RabbitMQSubscription:
 
     def look_for_urgent(self) -> None:
         """Makes the next ``align`` check whether the urgent queue has been created."""
-        if not self.may_not_take_urgent:
+        if not self._may_not_take_urgent:
             self.windows.has_urgent = self.windows.has_urgent or None
+
+    async def ensure_urgent(self, connect: Callable[[], Awaitable[AMQPConnection]]) -> bool:
+        """Declares the urgent queue if necessary, and returns whether this account can use it."""
+        async with self._declaring_urgent:
+            if self._may_not_take_urgent:
+                return False
+            if self.windows.has_urgent:
+                return True
+            if self._is_urgent_declared is None:
+                with suppress(BrokerError, SettingsError):
+                    self._is_urgent_declared = await topology.declare_urgent(await connect(), self.queue)
+            return bool(self._is_urgent_declared)
 
     async def _find_urgent(self, connection: AMQPConnection) -> None:
         name = self.windows.urgent.queue
@@ -330,7 +345,7 @@ class RabbitMQSubscription:
             await channel.call("basic_consume", queue=window.queue, consumer_tag=consumer, arguments=arguments)
         except BrokerError as error:
             if isinstance(error, NotPermitted) and window.queue != self.queue:
-                self.may_not_take_urgent = True  # This has closed the channel, so it is tried only once.
+                self._may_not_take_urgent = True  # This has closed the channel, so it is tried only once.
             if may_lack_leader(error, channel.connection):
                 self.unresponsive = window.queue
             raise
