@@ -443,9 +443,10 @@ class Settlement:
                     self._postpone_burial(event, verdict, problem)
                 return
         try:
-            is_stored = await self._store(
-                delivery, self._with_due_time(event, verdict), keeps_place=event.keeps_place
-            )
+            if isinstance(verdict, BuryVerdict):
+                is_stored = await self._session.bury(delivery, verdict.headers)
+            else:
+                is_stored = await self._reschedule(event, verdict)
         except Exception as error:
             log.exception(
                 "job %s cannot be put back in the broker, so it becomes a dead letter without its headers. Fix the "
@@ -461,7 +462,7 @@ class Settlement:
                 headers = policy.make_burial(delivery.message.headers, reason, "", self.moment()).headers
                 if not hooks_have_run:
                     await self._require_burial_record(delivery, headers)
-                is_stored = await self._store(delivery, verdict, keeps_place=False)
+                is_stored = await self._session.bury(delivery, verdict.headers)
             except Exception:
                 log.exception(
                     "job %s cannot be stored as a dead letter either, so it returns to its queue in %g s and will "
@@ -490,24 +491,18 @@ class Settlement:
         if problem:
             raise PostroomError(f"its burial cannot be recorded: {problem}")
 
-    def _with_due_time(
-        self, event: InFlightEvent, verdict: RescheduleVerdict | BuryVerdict
-    ) -> RescheduleVerdict | BuryVerdict:
-        """Adds the time of a retry in place to the verdict's headers, so that any consumer can find it."""
-        if isinstance(verdict, BuryVerdict) or not self._get_gate(event).retries_in_broker(event):
-            return verdict
-        return RescheduleVerdict(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
-
-    async def _store(self, delivery: Delivery, verdict: RescheduleVerdict | BuryVerdict, keeps_place: bool) -> bool:
-        """Has the broker store the retry or the dead letter, and returns whether it has."""
-        if isinstance(verdict, RescheduleVerdict):
-            if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
-                delivery.is_unstarted = True
-            self.delayed_ticks.add(delivery.queue, delivery.message.id, verdict.delay)
-            if keeps_place:
-                return await self._session.put_back(delivery, verdict.headers)
-            return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
-        return await self._session.bury(delivery, verdict.headers)
+    async def _reschedule(self, event: InFlightEvent, verdict: RescheduleVerdict) -> bool:
+        """Has the broker store the event with the verdict's headers, and returns whether it has."""
+        delivery = event.delivery
+        headers = verdict.headers
+        if self._get_gate(event).retries_in_broker(event):  # Any consumer must be able to find the retry's time.
+            headers = headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}
+        if h.NEWER_SINCE in headers:  # An event that waits for newer code has used no rate.
+            delivery.is_unstarted = True
+        self.delayed_ticks.add(delivery.queue, delivery.message.id, verdict.delay)
+        if event.keeps_place:
+            return await self._session.put_back(delivery, headers)
+        return await self._session.reschedule(delivery, headers, verdict.delay)
 
     def _postpone_burial(self, event: InFlightEvent, verdict: BuryVerdict, problem: str) -> None:
         """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
