@@ -24,8 +24,6 @@ from testbed.simulator.machine import Machine, SimulationError, simulate
 from testbed.simulator.rabbitmq import client
 from tests.core.consumer.stage import Stage
 
-SEED = 0
-
 under_worker = pytest.mark.parametrize("simulated", ["worker"], indirect=True)
 """Makes ``simulated.consumer`` start ``postroom worker`` and its jobs instead of ``process_queue``."""
 under_both_commands = pytest.mark.parametrize("simulated", ["worker", "process_queue"], indirect=True)
@@ -35,7 +33,13 @@ on_simulated_rabbitmq = pytest.mark.usefixtures("_simulated_rabbitmq")
 
 
 @pytest.fixture
-def simulated(request: pytest.FixtureRequest, tmp_path: Path) -> "SimulatedStage":
+def machine_seed() -> int:
+    """The seed of the simulated machine. Parametrize it if the order of simultaneous events matters to a test."""
+    return 0
+
+
+@pytest.fixture
+def simulated(request: pytest.FixtureRequest, tmp_path: Path, machine_seed: int) -> "SimulatedStage":
     """A stage on a simulated machine, with the memory broker."""
     return SimulatedStage(tmp_path, command=getattr(request, "param", Stage.command))
 
@@ -51,8 +55,9 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     if not isinstance(stage, SimulatedStage):
         return None
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
+    seed = pyfuncitem.funcargs["machine_seed"]
     try:
-        simulate(lambda machine: stage.run_test(machine, lambda: pyfuncitem.obj(**arguments)), SEED)
+        simulate(lambda machine: stage.run_test(machine, lambda: pyfuncitem.obj(**arguments)), seed)
     except SimulationError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     return True

@@ -9,6 +9,7 @@ import pytest
 from postroom import RetryRule, Run, flow, job
 from postroom.errors import DeclarationError
 from testbed.waiting import TIMEOUT
+from tests.core.consumer.simulated import on_simulated_rabbitmq
 
 APP = "tests.apps.grouped"
 THREE_THREADS = ("--processes", "1", "--threads", "3")
@@ -110,6 +111,22 @@ def test_each_of_three_priorities_gets_more_than_the_next(simulated):
 @pytest.mark.parametrize("others", [pytest.param(1, marks=pytest.mark.medium), 6])
 @pytest.mark.parametrize("work", [{"cpu_seconds": 0.2}, {"seconds": 0.5}], ids=["cores", "connections"])
 def test_a_worker_that_sizes_itself_prefers_a_priority(simulated, work, others):
+    assert_that_a_priority_is_preferred(simulated, work, others)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("machine_seed", range(1, 5))
+def test_a_priority_is_preferred_in_whatever_order_jobs_end(simulated):
+    assert_that_a_priority_is_preferred(simulated, {"seconds": 0.5}, others=6)
+
+
+@on_simulated_rabbitmq
+@pytest.mark.parametrize("machine_seed", [1, pytest.param(2, marks=pytest.mark.medium)])
+def test_a_priority_is_preferred_although_its_next_jobs_arrive_late(simulated):
+    assert_that_a_priority_is_preferred(simulated, {"seconds": 0.5}, others=6)
+
+
+def assert_that_a_priority_is_preferred(simulated, work, others):
     declare("pay", 120, priority=1, **work)
     for other in range(others):
         declare(f"other{other}", 60, **work)

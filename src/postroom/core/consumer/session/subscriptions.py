@@ -77,7 +77,7 @@ class Subscriptions:
         gate = queue.gate
         demand = gate.target_demand()
         # With a lower prefetch than this, a slot would stay idle.
-        min_prefetch = queue.capacity.slots + queue.capacity.with_old_code
+        min_prefetch = queue.capacity.least_prefetch + queue.capacity.with_old_code
         min_prefetch += len(queue.recovery.undecided) + queue.held_suspects
         slots = min_prefetch * queue.events_per_slot
         is_estimate = queue.declaration.prefetch is None and not queue.is_batch

@@ -25,14 +25,17 @@ class SlotForecast:
 
     def assign_slots(self, busy_profiles: list[QueueProfile], now: float) -> list[QueueState]:
         """Gives each active queue the slots that it can expect, and returns those whose capacity has changed."""
-        queues_per_budget: Counter[Budget] = Counter()
-        for profile in busy_profiles:
-            queues_per_budget.update(charge.budget for charge in profile.account.charges)
+        all_counts = _count_queues_per_budget(busy_profiles)
+        # A preferred queue gets most turns, so it shares the budgets only with its like.
+        preferred_counts = _count_queues_per_budget(
+            [profile for profile in busy_profiles if profile.queue.capacity.is_preferred]
+        )
         changed_queues = []
         for name, profile in self._profiles.active.items():
             queue = profile.queue
             if not profile.is_elastic:
                 continue
+            queues_per_budget = preferred_counts if queue.capacity.is_preferred else all_counts
             slots, bottleneck = self._estimate_slots(profile, queues_per_budget)
             if profile.is_idle(now):
                 slots = 1
@@ -79,3 +82,7 @@ class SlotForecast:
                 slots = expected_slots
                 bottleneck = budget.bottleneck
         return slots, bottleneck
+
+
+def _count_queues_per_budget(profiles: list[QueueProfile]) -> Counter[Budget]:
+    return Counter(charge.budget for profile in profiles for charge in profile.account.charges)
