@@ -289,7 +289,7 @@ def test_a_queue_with_only_a_rate_goes_on_while_stopping_consumers_finish(broker
 
 
 @pytest.mark.slow
-def test_one_of_several_consumers_keeps_an_offered_shard(broker, queue) -> None:
+def test_an_offered_shard_delivers_to_one_of_several_consumers(broker, queue) -> None:
     sent = limited_events(5)
     broker.publish(queue, sent, 0, 30)
     with ExitStack() as stack:
