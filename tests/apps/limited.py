@@ -10,6 +10,7 @@ from .acts import Act, act, note
 pairs = Queue("pairs", int, limit=2)
 calls = Queue("calls", int, rate="60/h")
 calls_by_customer = Queue("calls_by_customer", int, rate="60/h", limit_by=lambda number: number % 2)
+singles = Queue("singles", Act, limit=1)
 pages = Queue("pages", Act, unique_by="page")
 
 _both = threading.Barrier(2)
@@ -27,6 +28,7 @@ def call(number: int) -> None:
     note("end", n=number)
 
 
+@assign_queue(singles)
 @assign_queue(pages, concurrency=2)
 def index(event: Act) -> None:
     act(event)

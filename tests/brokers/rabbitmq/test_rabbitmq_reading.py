@@ -19,7 +19,7 @@ from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.browse import IDLE_TIMEOUT, PAGE_SIZE, PREFETCH, QueueBrowser
 from postroom.errors import BrokerError, NotPublished
-from postroom.operate.health.listing import list_queues, running_count
+from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems.finder import ProblemFinder
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
@@ -164,20 +164,6 @@ def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
             problems = ProblemFinder(monitor).find_in_queues(list_queues(monitor, ["mails"], []))
             assert any("may not write to the exchange" in problem.what for problem in problems)
     assert ids(letters(host.broker, "mails")) == buried
-
-
-@pytest.mark.slow
-def test_a_paused_queue_does_not_claim_that_no_job_is_running(rabbit_node: RabbitNode) -> None:
-    queue = new_queue()
-    Queue(queue)
-    with closing(RabbitMQBroker(rabbit_node.url, None)) as broker, closing(Consumer(broker)) as consumer:
-        broker.publish(queue, messages(1), 0, 30)
-        consumer.subscribe_limited(queue, 1)
-        consumer.next(queue, 1)
-        broker.pause(queue)
-        eventually(lambda: broker.figures(queue).consumers == 0)
-        (state,) = list_queues(broker, [queue], []).queues
-        assert running_count(state) is None
 
 
 @pytest.mark.slow

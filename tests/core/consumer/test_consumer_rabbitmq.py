@@ -11,6 +11,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header
+from postroom.operate.health.listing import list_queues, running_count
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import TIMEOUT
@@ -67,6 +68,27 @@ def test_a_shutdown_returns_the_waiting_events(stage: Stage) -> None:
     assert consumer.wait(TIMEOUT) == 0
     assert stage.ns() == [0]
     assert [len(stage.dead("plain")), stage.broker.figures("plain").ready] == [0, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_paused", [False, True], ids=["stopping", "paused"])
+def test_a_limited_queue_shows_the_running_job_of_a_worker_that_takes_no_more(stage: Stage, is_paused: bool) -> None:
+    stage.broker.declare("singles", keys=True)
+    stage.publish("singles", {"do": "gate", "n": 0}, headers={h.LIMIT_KEY: ""})
+    consumer = stage.consumer("--queue", "singles", app="tests.apps.limited")
+    stage.until(lambda: stage.ns("begin"))
+    if is_paused:
+        stage.broker.pause("singles")
+    else:
+        consumer.terminate()
+    with pika.BlockingConnection(pika.URLParameters(stage.url)) as connection:
+        channel = connection.channel()
+        stage.until(lambda: channel.queue_declare("singles", passive=True).method.consumer_count == 0)
+    (state,) = list_queues(stage.broker, ["singles"], []).queues
+    assert running_count(state) == 1
+    stage.open_gate()
+    stage.until(lambda: stage.broker.figures("singles").consumers == 0)
+    stage.broker.resume("singles")
 
 
 @pytest.mark.slow

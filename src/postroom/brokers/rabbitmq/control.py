@@ -150,12 +150,14 @@ def _sum_figures(queue: str, counts: Mapping[str, tuple[int, int]], paused: bool
     """Sums up a queue's figures. ``counts`` has the ready events and consumers of each of its RabbitMQ queues."""
     ready = {name: ready for name, (ready, _) in counts.items()}
     dead = ready.pop(topology.dead(queue), 0)
+    # A worker that stops or pauses counts as a consumer only of those parts from which it still holds events.
+    has_worker = any(consumers for _, consumers in counts.values())
     return Figures(
         ready=sum(ready.values()),
         in_hand=None,
         delayed=None,
         dead=dead,
-        consumers=counts[queue][1],
+        consumers=max(counts[queue][1], int(has_worker)),
         oldest=None,
         paused=paused,
     )

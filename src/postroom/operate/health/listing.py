@@ -256,16 +256,13 @@ def list_queues_in_broker(
         report_error = str(error)
     states = []
     for queue, answer in answers.items():
-        is_asked = queue in expected_consumers
-        state = _combine_with_reports(queue, answer, reports_by_queue[queue], is_asked=is_asked)
-        state.asked = is_asked
+        state = _combine_with_reports(queue, answer, reports_by_queue[queue])
+        state.asked = queue in expected_consumers
         states.append(state)
     return QueueListing(states, delayed=None, report_error=report_error)
 
 
-def _combine_with_reports(
-    queue: str, answer: Figures | BrokerError, reports: list[ConsumerReport], *, is_asked: bool
-) -> ListedQueue:
+def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: list[ConsumerReport]) -> ListedQueue:
     """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
     if isinstance(answer, Figures):
         figures = answer
@@ -278,8 +275,7 @@ def _combine_with_reports(
 
     if reports and figures.rate is None:
         figures = structs.replace(figures, rate=sum(report.rate for report in reports))
-    may_lack_reports = figures.paused and not is_asked  # RabbitMQ counts no consumers of a paused queue.
-    if figures.in_hand is None and len(reports) >= figures.consumers and not may_lack_reports:
+    if figures.in_hand is None and len(reports) >= figures.consumers:
         figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
     figures = _correct_for_events_not_due(figures, reports)
     if figures.delayed is not None and figures.delayed < count_postponed(reports):
