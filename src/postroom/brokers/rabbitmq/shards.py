@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.policy.key_rules import KeyRules
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 
@@ -38,6 +39,7 @@ from .window import FixedWindows
 SHARD_PREFETCH: Final = 256
 """The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
 
+LEFTOVER_PREFETCH: Final = 8  # for each shard of a queue that has keys only in another release
 REBALANCE_INTERVAL: Final = 1.0  # seconds, on average
 DRAIN_INTERVAL: Final = 0.02  # seconds between checks whether a shard's running events have ended
 OFFER_INTERVAL: Final = 1.0  # seconds until a shard with running events is released, and between offers of it
@@ -49,6 +51,19 @@ may have lost its connection, and needs this time to stop them."""
 STANDBY_TIMEOUT: Final = 2.0
 """Seconds that a session waits for a delivery from a shard, if it has the shard's urgent events or has accepted an
 offer. If none arrives, another session may be the active consumer."""
+
+
+def needs_shards(rules: KeyRules) -> bool:
+    return rules.ordered or rules.throttle is not None
+
+
+def choose_prefetch(rules: KeyRules, queue_prefetch: int) -> int:
+    """Returns the prefetch for each shard of a queue with these rules."""
+    if rules.ordered:
+        return SHARD_PREFETCH
+    if rules.throttle is not None:
+        return min(queue_prefetch, SHARD_PREFETCH)
+    return LEFTOVER_PREFETCH
 
 
 class Shard(RabbitMQSubscription):
