@@ -74,7 +74,7 @@ def test_a_shutdown_returns_the_waiting_events(stage: Stage) -> None:
 @pytest.mark.parametrize("is_paused", [False, True], ids=["stopping", "paused"])
 def test_a_limited_queue_shows_the_running_job_of_a_worker_that_takes_no_more(stage: Stage, is_paused: bool) -> None:
     stage.broker.declare("singles", keys=True)
-    stage.publish("singles", {"do": "gate", "n": 0}, headers={h.LIMIT_KEY: ""})
+    (event_id,) = stage.publish("singles", {"do": "gate", "n": 0}, headers={h.LIMIT_KEY: ""})
     consumer = stage.consumer("--queue", "singles", app="tests.apps.limited")
     stage.until(lambda: stage.ns("begin"))
     if is_paused:
@@ -86,6 +86,7 @@ def test_a_limited_queue_shows_the_running_job_of_a_worker_that_takes_no_more(st
         stage.until(lambda: channel.queue_declare("singles", passive=True).method.consumer_count == 0)
     (state,) = list_queues(stage.broker, ["singles"], []).queues
     assert running_count(state) == 1
+    assert stage.broker.look_in_hand("singles", event_id) is not None
     stage.open_gate()
     stage.until(lambda: stage.broker.figures("singles").consumers == 0)
     stage.broker.resume("singles")

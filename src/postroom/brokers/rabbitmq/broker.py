@@ -197,10 +197,11 @@ class RabbitMQBroker(Broker):
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Broadcasts a question to the consumers, and passes their answers to ``take`` for up to ``seconds``. Needs
         write permission on ``postroom.control``. Raises MissingQueue if the event's queue does not exist."""
-        worker_count = None
+        worker_count = None  # unknown
         if not isinstance(question, ReportQuestion):  # All workers of its queue answer.
             _, consumers = self._request(topology.counts, question.queue)
-            worker_count = self._count_workers({question.queue: consumers})[question.queue]
+            if consumers or not self._request(control.has_worker, question.queue):
+                worker_count = self._count_workers({question.queue: consumers})[question.queue]
         if worker_count != 0:
             self._request(notices.ask, question, worker_count, seconds, take)
 

@@ -150,17 +150,28 @@ def _sum_figures(queue: str, counts: Mapping[str, tuple[int, int]], paused: bool
     """Sums up a queue's figures. ``counts`` has the ready events and consumers of each of its RabbitMQ queues."""
     ready = {name: ready for name, (ready, _) in counts.items()}
     dead = ready.pop(topology.dead(queue), 0)
-    # A worker that stops or pauses counts as a consumer only of those parts from which it still holds events.
-    has_worker = any(consumers for _, consumers in counts.values())
     return Figures(
         ready=sum(ready.values()),
         in_hand=None,
         delayed=None,
         dead=dead,
-        consumers=max(counts[queue][1], int(has_worker)),
+        consumers=max(counts[queue][1], int(_has_consumer(counts))),
         oldest=None,
         paused=paused,
     )
+
+
+def _has_consumer(counts: Mapping[str, tuple[int, int]]) -> bool:
+    """A worker that stops or pauses counts as a consumer only of those parts from which it still holds events."""
+    return any(consumers for _, consumers in counts.values())
+
+
+async def has_worker(connection: AMQPConnection, queue: str) -> bool:
+    """Returns whether any part of the queue has a consumer, as far as this account can tell. Raises MissingQueue."""
+    try:
+        return _has_consumer(await targets(connection, queue))
+    except NotPermitted:
+        return False
 
 
 async def targets(connection: AMQPConnection, queue: str) -> dict[str, tuple[int, int]]:
