@@ -143,6 +143,11 @@ class Stage:
         process.terminate()
         return process.wait(TIMEOUT)
 
+    def begin_stopping(self, process: Process) -> None:
+        """Sends SIGTERM, and waits until the consumer has acted on it. Until then, it may start further jobs."""
+        process.terminate()
+        self.until(lambda: "info stopping: " in self.log(process))
+
     def open_gate(self, name: str = "gate") -> None:
         """Releases the workers that wait in ``tests.apps.acts.gate``."""
         (self.folder / name).touch()

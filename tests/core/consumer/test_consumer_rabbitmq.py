@@ -62,7 +62,7 @@ def test_a_shutdown_returns_the_waiting_events(stage: Stage) -> None:
     stage.publish("plain", *({"do": "gate", "n": n} for n in range(5)))
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.ns("begin"))
-    consumer.terminate()
+    stage.begin_stopping(consumer)
     stage.until(lambda: stage.broker.figures("plain").ready == 4)
     stage.open_gate()
     assert consumer.wait(TIMEOUT) == 0
@@ -185,7 +185,7 @@ def test_a_shutdown_redelivers_a_waiting_event_at_most_once(stage: Stage) -> Non
     stage.until(lambda: len(stage.ns()) == 300)
     stage.publish("plain", *({"do": "gate", "n": n} for n in range(50)))
     stage.until(lambda: len(stage.ns("begin")) == 301)
-    consumer.terminate()
+    stage.begin_stopping(consumer)
     stage.until(lambda: stage.broker.figures("plain").ready == 49)
     stage.open_gate()
     assert consumer.wait(TIMEOUT) == 0

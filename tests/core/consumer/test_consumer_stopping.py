@@ -18,17 +18,20 @@ GRACE = 8.0
 @pytest.mark.medium
 @pytest.mark.parametrize("queue", ["plain", "threads", "tasks"])
 def test_a_stop_finishes_what_is_in_hand_and_gives_back_the_rest(stage: Stage, queue: str) -> None:
-    stage.publish(queue, *({"do": "gate", "n": n} for n in range(30)))
+    # After quick events, the worker prefetches more than it can start.
+    stage.publish(queue, *[{"n": "quick"}] * 20)
     consumer = stage.consumer("--queue", queue)
+    stage.until(lambda: stage.empty(queue))
+    stage.publish(queue, *[{"do": "gate", "n": "slow"}] * 30)
     most = 1 if queue == "plain" else 4
-    stage.until(lambda: len(stage.ns("begin")) == most)
-    consumer.terminate()
+    stage.until(lambda: stage.ns("begin").count("slow") == most and stage.broker.figures(queue).in_hand > most)
+    stage.begin_stopping(consumer)
     stage.until(lambda: stage.broker.figures(queue).ready == 30 - most)
     assert consumer.poll() is None
     stage.open_gate()
     assert consumer.wait(TIMEOUT) == 0
     assert stage.log().endswith("info stopped\n")
-    assert len(stage.ns()) == most
+    assert stage.ns().count("slow") == most
     assert stage.broker.figures(queue).ready == 30 - most
     assert stage.broker.figures(queue).in_hand == 0
 
@@ -63,7 +66,7 @@ def test_a_shutdown_finishes_the_running_jobs_and_starts_no_other(simulated: Sim
     simulated.publish(queue, *({"do": "gate", "n": n} for n in range(100)))
     consumer = simulated.consumer("--queue", queue)
     simulated.until(lambda: len(simulated.ns("begin")) >= 4)
-    consumer.terminate()
+    simulated.begin_stopping(consumer)
     simulated.until(lambda: simulated.broker.figures(queue).in_hand == len(simulated.ns("begin")))
     running = simulated.ns("begin")
     simulated.open_gate()
