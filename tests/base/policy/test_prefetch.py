@@ -17,7 +17,9 @@ from postroom.base.policy.prefetch import ThroughputTally, ahead_count, prefetch
         (0.1, 4, 40),
         (0.001, 1, 500),
         (0.0, 1, 500),
-        (0.0, 600, 600),
+        (0.05, 64, 500),
+        (0.05, 256, 1024),  # 500 would not keep so many slots busy
+        (1.0, 600, 600),
     ],
 )
 def test_about_one_second_of_work_is_held(mean: float | None, slots: int, expected: int) -> None:

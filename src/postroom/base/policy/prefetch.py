@@ -13,6 +13,9 @@ FOLLOWER_SECONDS = 0.25  # of work that a consumer holds behind the first event 
 MAX_MEAN_AHEAD = 0.2  # seconds; beside longer events, the wait for the consumer does not matter
 RECORDED_SHARE = 0.2  # of AHEAD_SECONDS, for events that count as started as soon as they are sent ahead
 MAX_HELD = 500
+MAX_HELD_PER_SLOT = 4
+"""The limit for a queue with many slots. Finished events count against the prefetch until the broker has their
+acknowledgements, so ``MAX_HELD`` would leave some of those slots idle."""
 MAX_AHEAD = 500
 HALF_LIFE = 15.0
 EVENT_WEIGHT = 0.02  # of one event in the moving average of the run time
@@ -22,13 +25,15 @@ MAX_WEIGHT = 0.5  # of one measurement in that average
 def prefetch_count(mean: float | None, slots: int) -> int:
     """Returns the prefetch for this many slots, given an event's ``mean`` run time in seconds.
 
-    That is about one second of work, at most 500 events, and at least one for each slot. So slow events spread over
-    all consumers, and fast ones never wait for the broker. While ``mean`` is unknown, events are assumed to be slow.
+    That is about one second of work, and at least one event for each slot. So slow events spread over all consumers,
+    and fast ones never wait for the broker. The limit is 500 events, or four for each slot if that is more. While
+    ``mean`` is unknown, events are assumed to be slow.
     """
     if mean is None:
         return slots
     count = int(HELD_SECONDS * slots / max(mean, MIN_RUN_TIME))
-    return max(slots, min(MAX_HELD, count))
+    limit = max(MAX_HELD, MAX_HELD_PER_SLOT * slots)
+    return max(slots, min(limit, count))
 
 
 def ahead_count(mean: float | None, slots: int = 1) -> int:

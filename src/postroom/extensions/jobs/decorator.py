@@ -187,8 +187,8 @@ def job(name: Any = None, **options: Any) -> Any:
             shared queue it applies to all jobs, and overrides another job's ``concurrency`` with a warning.
         dedicated: The queue shares no process with others, and gets its own program in the files of ``postroom
             deploy``.
-        prefetch: How many jobs a worker holds. By default it holds about one second of work, up to 500 jobs, but at
-            least as many as can run at once.
+        prefetch: How many jobs a worker holds. By default it holds about one second of work, and at least as many
+            jobs as can run at once. That default stops at 500, or at four times the concurrency if that is more.
         recycle_events: A worker replaces a process that runs this job after this many jobs, including those of other
             queues. Use it for code that leaks memory.
         recycle_memory: A worker replaces such a process when it uses this many bytes of memory.
