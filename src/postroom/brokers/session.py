@@ -132,7 +132,7 @@ class Session(ABC):
         or their order, the listener must unsubscribe, settle all its events, and ``flush``."""
 
     def set_slots(self, queue: str, slots: int, *, is_estimate: bool) -> None:  # noqa: B027 - optional
-        """Says how many events of a subscribed queue the listener can start at once; by default, the whole prefetch.
+        """Says how many events of a subscribed queue keep the listener's slots busy; by default, the whole prefetch.
         A broker on which a change of the prefetch is costly may deliver less than the prefetch, as long as that
         fills the slots. It does so at the start of each burst if the prefetch ``is_estimate`` from earlier events."""
 
