@@ -106,6 +106,10 @@ class Consumer:
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         self._call(lambda: self._session.give_back(deliveries))
 
+    def give_back_in_parts(self, *parts: Sequence[Delivery]) -> None:
+        """Gives each part back with a call of its own, all in one iteration of the event loop."""
+        self._call(lambda: [self._session.give_back(part) for part in parts])
+
     def note(self, delivery: Delivery, headers: Headers) -> bool:
         return self._run(self._call(lambda: self._session.note(delivery, headers)))
 

@@ -40,7 +40,8 @@ def test_many_prefetched_events_keep_their_order_when_they_are_given_back(broker
     with closing(Consumer(broker)) as consumer:
         deliveries = consumer.take(queue, 150)
         consumer.unsubscribe(queue)
-        consumer.give_back(deliveries)
+        # Those that arrive after unsubscribing are given back before the listener's.
+        consumer.give_back_in_parts(deliveries[80:], deliveries[:80])
         assert until(lambda: broker.figures(queue).ready == 150, 30)
         assert ids(consumer.take(queue, 150)) == ids(events)
 

@@ -480,7 +480,9 @@ class RabbitMQSubscription:
 
         A busy quorum queue merges requests to requeue, and shuffles the events if it merges more than 32. So after
         unsubscribing, when all prefetched events return, this requeues them in small batches."""
-        deliveries, self._returning = self._returning, []
+        # Events that arrived after unsubscribing may have been given back before those that the listener had.
+        deliveries = sorted(self._returning, key=lambda delivery: delivery.tag.number)
+        self._returning = []
         await self._session.return_notes.note_returned(deliveries)
         while self.windows.limit is None and len(deliveries) > REQUEUE_BATCH_SIZE:
             self._requeue_now(deliveries[:REQUEUE_BATCH_SIZE])
