@@ -125,6 +125,7 @@ def sqlite_away(run: Run) -> Iterator[None]:
 
 @contextlib.contextmanager
 def rabbitmq_away(node: RabbitNode) -> Iterator[None]:
+    node.wait_for_declarations()
     node.kill()
     yield
     node.start()
@@ -166,6 +167,8 @@ def test_the_chat_goes_on_without_the_broker_until_it_is_killed(
     assert "2 invitations on the way" in page
     eventually(lambda: "2 of 2 done" in browser.get("/t/babbage/people/"))
     assert mails_to(browser, "guest@") == 1
+    # The first wait creates RabbitMQ's delay queues. A kill during that can leave one of them without a leader.
+    eventually(lambda: "follow_up invitation-1 is suspended" in run.output())
 
     guests = [f"late{number}@example.com" for number in range(20)]
     with away:
