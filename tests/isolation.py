@@ -16,7 +16,9 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 import postroom
+from postroom.core.relay.background_relay import relay_of_process
 from postroom.core.runtime import runtime
+from testbed.waiting import TIMEOUT
 from tests.django_projects.projects import PROJECTS, ROOT
 from tests.tiers import TIERS, Tier
 
@@ -95,9 +97,18 @@ def isolated_file() -> Iterator[None]:
 @pytest.fixture
 def own_registry() -> Iterator[None]:
     """Keeps the queues, workers and settings of a test away from the other tests of its file."""
+    _close_outboxes()
     previous_runtime = runtime.swap(runtime.current().copy())
     yield
     runtime.swap(previous_runtime)
+
+
+def _close_outboxes() -> None:
+    """Ends the relay's threads. They keep their connections briefly, and would drain an earlier test's outbox."""
+    relay = relay_of_process()
+    if relay.used():
+        relay.pause(TIMEOUT)
+        relay.go_on()
 
 
 def _is_application(module: ModuleType | None) -> bool:
