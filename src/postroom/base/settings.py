@@ -81,6 +81,7 @@ class Settings(Struct):
     database: str | None = None
     for_tests: bool = False
     namespace: str | None = None
+    environment: str | None = None
     secrets: str | None = None
     app: str | None = None
     publish_timeout: float = 5.0

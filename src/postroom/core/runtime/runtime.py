@@ -248,6 +248,7 @@ def configure(
     alerts: str | None = None,
     dashboard_url: str | None = None,
     namespace: str | None = None,
+    environment: str | None = None,
     celery: str | None = None,
     release: str | None = None,
     history: str | None = None,
@@ -280,6 +281,7 @@ def configure(
         alerts: A webhook, or a mail server and an address, to which alerts are sent.
         dashboard_url: The dashboard's public address, to which alerts link.
         namespace: Gives the project names of its own in a broker that it shares with others.
+        environment: A name such as ``"production"``. Jobs that were stored under another name are held back.
         celery: The Celery application whose tasks Postroom runs, ``"shop.celery:app"``.
         release: The version of the application, which the history and the charts show.
         history: ``"off"``, or the URL of an SQLite file or a PostgreSQL database for the history of attempts, if that
