@@ -27,7 +27,7 @@ from postroom.processors.mailings import is_mailing
 
 from .attributes import extra_attributes, pack, strip_type_tags
 from .queues import Mail, OutgoingAttachment, bulk_emails, emails
-from .sending import SMTP, backend_class, has_mailers, is_plain_smtp, mailer_alias
+from .sending import SMTP, backend_class, create_backend, has_mailers, is_plain_smtp, mailer_alias
 from .smtp import address_of, render_for_smtp
 
 MAX_INLINE_BYTES = emails.max_bytes - 1000  # with a safety margin
@@ -39,6 +39,7 @@ BULK_THRESHOLD = 10
 _REPORT_ID_PREFIX = "report-"  # A log record has only the id of the event that it is about.
 _LINE_BREAK = re.compile(r"[\n\r\v\f\x1c-\x1e]")  # Python's headers begin a new line after each of these
 _MIME_ATTRIBUTES = ("content_subtype", "mixed_subtype", "alternative_subtype", "encoding")
+_NON_ACCOUNT_OPTIONS = ("alias", "timeout")
 _NON_RENDERING_METHODS = ("attach", "attach_alternative", "attach_file", "body_contains", "get_connection", "send")
 
 
@@ -49,16 +50,34 @@ class EmailBackend(BaseEmailBackend):
     handler, because error reports must arrive even after a rollback. A logging handler's mail about one of
     those reports is discarded, because it would fail in the same way, without end.
 
-    ``mailer`` is the alias in Django's ``MAILERS`` that the worker sends with."""
+    ``mailer`` is the alias in Django's ``MAILERS`` that the worker sends with.
+
+    Further options, such as ``host``, ``password`` or a provider's key, choose another account. The workers' backend
+    then sends the mails at once, in this process, because a queue must not store credentials."""
 
     def __init__(self, fail_silently: bool = False, mailer: str = "", **kwargs: Any) -> None:
         super().__init__(**kwargs)
         self.fail_silently = fail_silently
         self._mailer = mailer
+        self._direct_backend: Any = None
+        options = {name: value for name, value in kwargs.items() if value is not None}
+        if any(name not in _NON_ACCOUNT_OPTIONS and not name.startswith("_") for name in options):
+            if fail_silently:  # With MAILERS, a backend may refuse this option.
+                options["fail_silently"] = True
+            self._direct_backend = create_backend(mailer, **options)
+
+    def open(self) -> bool | None:
+        return None if self._direct_backend is None else self._direct_backend.open()
+
+    def close(self) -> None:
+        if self._direct_backend is not None:
+            self._direct_backend.close()
 
     def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
         """Publishes the messages that have recipients, and returns their number. Raises PostroomError if they cannot
         be published, unless ``fail_silently`` is set. Raises Django's error if a header contains a line break."""
+        if self._direct_backend is not None:
+            return self._direct_backend.send_messages(email_messages) or 0
         record = _record_being_logged()
         is_report = record is not None
         if record is not None and _is_about_a_report(record):

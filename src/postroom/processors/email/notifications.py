@@ -1,6 +1,9 @@
 """Notification mails with one-click unsubscribe (RFC 8058)."""
 
+from collections import defaultdict
 from collections.abc import Iterable
+from copy import copy
+from typing import Any
 
 from django.conf import settings
 from django.core import mail, signing
@@ -17,27 +20,33 @@ _SALT = "postroom.processors.email"
 
 def send_notifications(messages: Iterable[EmailMessage], kind: str) -> int:
     """Sends the messages with headers for unsubscribing from this ``kind`` (such as "mentions") with one click, and
-    returns how many were sent. Recipients who have unsubscribed are skipped. Raises ValueError unless each message
-    has exactly one recipient."""
+    returns how many were sent. Recipients who have unsubscribed are skipped. A message with a ``connection`` is sent
+    with that. The messages are not changed. Raises ValueError unless each has exactly one recipient."""
     by_address: list[tuple[str, EmailMessage]] = []
     for message in messages:
         if len(message.recipients()) != 1:
             raise ValueError(f"a notification has one recipient, and {message.subject!r} has {message.recipients()}")
-        by_address.append((address_of(message.recipients()[0]), message))
+        by_address.append((address_of(message.recipients()[0]), copy(message)))
     addresses = [address for address, _ in by_address]
     unsubscribed = on_primary(Unsubscribed.objects).filter(address__in=addresses, kind=kind)
     unwanted = set(unsubscribed.values_list("address", flat=True))
-    wanted = []
+    # ``mailers`` is new in Django 6.1.
+    default_connection = mail.mailers.default if hasattr(mail, "mailers") else mail.get_connection()
+    by_connection: dict[Any, list[EmailMessage]] = defaultdict(list)
     for address, message in by_address:
         if address not in unwanted:
-            message.extra_headers |= {
+            message.extra_headers = {  # The copy shares its dictionary with the caller's message.
+                **message.extra_headers,
                 "List-Unsubscribe": f"<{unsubscribe_link(address, kind)}>",
                 "List-Unsubscribe-Post": "List-Unsubscribe=One-Click",
             }
-            wanted.append(message)
-    # ``mailers`` is new in Django 6.1.
-    connection = mail.mailers.default if hasattr(mail, "mailers") else mail.get_connection()
-    return connection.send_messages(wanted) or 0
+            by_connection[_connection_of(message) or default_connection].append(message)
+    return sum(connection.send_messages(wanted) or 0 for connection, wanted in by_connection.items())
+
+
+def _connection_of(message: EmailMessage) -> Any:
+    """Returns the message's own connection, or None. In Django 6.1, reading ``connection`` causes a warning."""
+    return vars(message).get("connection") or vars(message).get("_connection")
 
 
 def unsubscribe_link(address: str, kind: str) -> str:

@@ -43,10 +43,16 @@ def backend_class(mailer: str) -> Any:
     return import_string(getattr(settings, "EMAIL_QUEUE_BACKEND", None) or SMTP)
 
 
-def create_backend(mailer: str) -> Any:
-    """Returns a new backend for the mailer, without opening a connection. Raises Django's error if there is no such
-    mailer."""
-    return mail.mailers[mailer_alias(mailer)] if has_mailers() else backend_class(mailer)()
+def create_backend(mailer: str, **options: Any) -> Any:
+    """Returns a new backend for the mailer, without opening a connection. ``options`` replace those of the settings.
+    Raises Django's error if there is no such mailer."""
+    if not has_mailers():
+        return backend_class(mailer)(**options)
+    alias = mailer_alias(mailer)
+    if not options:
+        return mail.mailers[alias]
+    options = {**settings.MAILERS[alias].get("OPTIONS", {}), **options, "alias": alias}
+    return backend_class(mailer)(**options)
 
 
 def is_plain_smtp(kind: type) -> bool:

@@ -8,12 +8,13 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Iterator
+from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from email.errors import MessageError
 from email.mime.image import MIMEImage
 from pathlib import Path
-from smtplib import SMTPDataError
+from smtplib import SMTPAuthenticationError, SMTPDataError
 from typing import Any
 from uuid import uuid4
 
@@ -734,6 +735,72 @@ def test_mail_goes_through_the_chosen_mailer(server: MailServer, postroom: Any, 
     assert check_backends() == []
     del settings.MAILERS["smtp"]
     assert "the mailer 'smtp', which does not exist" in check_backends()[0].msg
+
+
+@pytest.fixture(params=["EMAIL_BACKEND", "MAILERS"])
+def customers_server(request: pytest.FixtureRequest, server: MailServer, settings: Any) -> Iterator[MailServer]:
+    """A second server beside the site's, with each way to configure that."""
+    if request.param == "MAILERS":
+        if django.VERSION < (6, 1):
+            pytest.skip("older versions have no MAILERS")
+        own = {"OPTIONS": {"host": "127.0.0.1", "port": server.port}}
+        use_mailers(settings, {"default": {"BACKEND": settings.EMAIL_BACKEND}, "smtp": own})
+    with MailServer() as other:
+        yield other
+
+
+def test_a_connection_to_another_server_sends_there_at_once(server, customers_server, postroom):
+    with mail.get_connection(host="127.0.0.1", port=customers_server.port) as connection:
+        for address in ("ada@example.com", "bob@example.com"):
+            assert mail.send_mail("Hi", "", None, [address], connection=connection) == 1
+    assert (len(customers_server.received), customers_server.sessions) == (2, 1)
+    eventually(lambda: customers_server.open_connections == 0)
+    assert postroom.published(emails) == []
+    assert server.received == []
+
+
+def test_a_mail_with_its_own_login_uses_it_and_is_not_stored(server, customers_server, postroom):
+    server.password = "the customer's"
+
+    def send(password: str, **options: bool) -> int:
+        return mail.send_mail("Hi", "", None, ["ada@example.com"], auth_user="ada", auth_password=password, **options)
+
+    assert send("the customer's") == 1
+    with pytest.raises(SMTPAuthenticationError):
+        send("wrong")
+    assert send("wrong", fail_silently=True) == 0
+    assert len(server.received) == 1
+    assert postroom.published(emails) == []
+
+
+@pytest.mark.parametrize("options", [{"username": None}, {"timeout": 5}, {"fail_silently": True}])
+def test_options_that_choose_no_account_leave_the_mail_in_the_queue(server, customers_server, postroom, options):
+    mail.get_connection(**options).send_messages([EmailMessage("Hi", to=["ada@example.com"])])
+    assert server.received == []
+    assert postroom.drain().done == 1
+
+
+def test_a_notification_is_sent_with_its_own_connection(server, customers_server, postroom):
+    connection = mail.get_connection(port=customers_server.port)
+    messages = [EmailMessage(to=["ada@example.com"]), EmailMessage(to=["bob@example.com"], connection=connection)]
+    assert notifications.send_notifications(messages, "news") == 2
+    postroom.drain()
+    assert [received.recipients for received in server.received] == [["ada@example.com"]]
+    assert [received.recipients for received in customers_server.received] == [["bob@example.com"]]
+
+
+def test_notifications_that_share_headers_get_their_own_links_and_are_not_changed(server, postroom):
+    headers = {"X-Campaign": "spring"}
+    addresses = ["ada@example.com", "bob@example.com"]
+    messages = [EmailMessage("Hi", to=[address], headers=headers) for address in addresses]
+    before = [deepcopy(vars(message)) for message in messages]
+    notifications.send_notifications(messages, "news")
+    postroom.drain()
+    assert [vars(message) for message in messages] == before
+    for received, address in zip(server.received, addresses, strict=True):
+        token = received.header("List-Unsubscribe").strip("<>").partition("token=")[2]
+        assert (received.recipients, notifications.read_token(token)) == ([address], (address, "news"))
+        assert received.header("X-Campaign") == "spring"
 
 
 def test_a_worker_cannot_send_with_the_queue(settings: Any) -> None:
