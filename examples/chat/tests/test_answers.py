@@ -161,12 +161,46 @@ def test_the_largest_mail_arrives(address, postroom):
         {"sender": "eve@example.com"},
         {"sender": '"bob@example.com" <eve@example.com>'},
         {"Authentication_Results": "mx.example.com; dmarc=fail (p=reject) header.from=example.com"},
+        {"Authentication_Results": "mx.example.com; spf=fail smtp.mailfrom=eve@example.com"},
+        {"Authentication_Results": "mx.example.com; spf=softfail; dmarc=none"},
         {"Auto_Submitted": "auto-replied"},
+        {"Auto_Submitted": "Auto-Replied (vacation); owner-email=bob@example.com", "Precedence": "bulk"},
     ],
 )
 def test_nobody_posts_for_bob(address, postroom, forged):
     accept("eve@example.com", [address], mail(**forged))
     assert postroom.drain().dropped == 1
+    assert said() == []
+
+
+def test_a_forger_cannot_add_a_result_that_outweighs_a_failed_check(address, postroom):
+    results = b"Authentication-Results: mx.example.com; spf=fail\nAuthentication-Results: evil.example; dmarc=pass\n"
+    accept("eve@evil.example", [address], results + mail())
+    postroom.drain()
+    assert said() == []
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Auto_Submitted": "no"},
+        {"Auto_Submitted": "No (a comment; (with another))"},
+        {"Auto_Submitted": "(a comment) no; reason=typed"},
+        {"Auto_Submitted": "auto-forwarded"},
+        {"Precedence": "list"},
+        {"Authentication_Results": "mx.example.com; spf=fail; dkim=pass; dmarc=pass"},
+    ],
+)
+def test_what_bob_has_written_arrives_also_if_it_is_forwarded(address, postroom, headers):
+    accept("forwarder@example.org", [address], mail(**headers))
+    postroom.drain()
+    assert said() == [("bob@example.com", "Yes!")]
+
+
+@pytest.mark.parametrize("precedence", ["bulk", "Junk (a comment)"])
+def test_a_mail_that_may_be_automatic_is_kept_as_a_dead_letter(address, postroom, precedence):
+    accept("bob@example.com", [address], mail(Precedence=precedence))
+    assert postroom.drain(raises=False).buried == 1
     assert said() == []
 
 
@@ -197,6 +231,8 @@ def test_only_a_clear_sender_is_bob(address, postroom, senders, who):
     [
         (["mx.example.com; dmarc=pass", "other.example; dmarc=fail"], 1),
         (["mx.example.com; dmarc=none"], 1),  # the domain does not use DMARC
+        (["mx.example.com; spf=fail", "mx.example.com; dmarc=none"], 0),
+        (["mx.example.com; spf=fail", "mx.example.com; dmarc=pass"], 1),
         (["mx.example.com;" + " dkim=pass header.d=evil.example;" * 200 + " dmarc=fail"], 0),
         (["mx.example.com; spf=pass", "other.example; dmarc=pass"], 0),
         ([], 0),

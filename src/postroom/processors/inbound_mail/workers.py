@@ -2,6 +2,7 @@
 
 import logging
 import re
+from collections import defaultdict
 from dataclasses import dataclass, replace
 from email.message import Message
 from typing import Any
@@ -29,6 +30,9 @@ MOST_ANSWERS = 100
 """The maximum number of replies per day from one user about one object. More indicate a loop between two programs
 that do not mark their mails as automatic."""
 
+_DMARC_PASSED = ("dmarc=pass", "dmarc=bestguesspass")
+_SPF_FAILED = ("spf=fail", "spf=softfail")
+
 log = logging.getLogger("postroom")
 
 
@@ -55,7 +59,7 @@ parsed_mails = Queue(
 @assign_queue(inbound_mails, timeout=60)
 def parse_mail(event: UnparsedMail) -> None:
     """Parses a mail and publishes it for ``receive``. Bounce reports are recorded instead, and automatic replies are
-    dropped.
+    dropped. A mail that may be automatic becomes a dead letter.
 
     This is a separate step, because ``receive`` runs in a transaction, which locks SQLite, and parsing a large mail
     is slow."""
@@ -73,6 +77,8 @@ def parse_mail(event: UnparsedMail) -> None:
         return
     if is_automatic(event.sender, mail.headers):
         raise Drop("a program has sent it, such as one that says that somebody is on holiday")
+    if _keyword(mail.headers, "precedence") in ("bulk", "junk"):  # Mailing lists also mark what people write so.
+        raise Bury("its header Precedence says that a program may have sent it. Read it to see whether a person has")
     if user is None or not is_from(user, mail.headers):
         target = replace(target, user=None)
     elif _count_reply(event.recipient) > MOST_ANSWERS:
@@ -123,30 +129,44 @@ def is_automatic(envelope_sender: str, headers: "Message[str, str]") -> bool:
     could start an endless loop of notifications and automatic replies."""
     return (
         envelope_sender in ("", "<>")
-        or headers.get("auto-submitted", "no").strip().lower() != "no"
-        or headers.get("precedence", "").strip().lower() in ("bulk", "junk", "auto_reply")
+        or _keyword(headers, "auto-submitted") not in ("", "no", "auto-forwarded")
+        or _keyword(headers, "precedence") == "auto_reply"
         or any(name in headers for name in ("x-autoreply", "x-autorespond", "x-auto-response-suppress-reply"))
     )
 
 
+def _keyword(headers: "Message[str, str]", name: str) -> str:
+    """Returns a header's value in lower case, without its comments and parameters (RFC 3834)."""
+    return re.sub(r"\(.*\)", "", headers.get(name, "")).partition(";")[0].strip().lower()
+
+
 def is_from(user: Any, headers: "Message[str, str]") -> bool:
-    """Returns whether the user is active, the From header has the user's address, and DMARC does not suggest a
+    """Returns whether the user is active, the From header has the user's address, and no check suggests a
     forgery."""
     address = email_of(user)
     return user.is_active and address != "" and sender_address(headers) == address and not may_be_forged(headers)
 
 
 def may_be_forged(headers: "Message[str, str]") -> bool:
-    """Returns whether an Authentication-Results header says that DMARC failed.
+    """Returns whether a server's Authentication-Results say that DMARC failed, or that SPF failed and DMARC did not
+    pass. A forwarded mail fails SPF, but its signature lets it pass DMARC.
 
     If ``INBOUND_MAIL_AUTHSERV_ID`` names your mail server, only its headers count, and the mail is also suspect
-    unless they report "pass", "bestguesspass" or "none"."""
+    unless they report "pass", "bestguesspass" or "none" for DMARC."""
+    by_server: dict[str, set[str]] = defaultdict(set)
+    for header in map(str.lower, headers.get_all("authentication-results", [])):
+        server = re.split(r"[\s;]", header, maxsplit=1)[0]
+        # A search, not a parser: the sender controls part of the text, and could use it to hide the result from a
+        # parser.
+        by_server[server].update(map("=".join, re.findall(r"\b(dmarc|spf)\s*=\s*([a-z]+)", header)))
     trusted_server = getattr(settings, "INBOUND_MAIL_AUTHSERV_ID", None)
-    results: set[str] = set()
-    for result in headers.get_all("authentication-results", []):
-        server = re.split(r"[\s;]", result, maxsplit=1)[0]
-        if trusted_server is None or server.lower() == trusted_server.lower():
-            # A search, not a parser: the sender controls part of the text, and could use it to hide the result from a
-            # parser.
-            results.update(re.findall(r"\bdmarc\s*=\s*([a-z]+)", result.lower()))
-    return "fail" in results or (trusted_server is not None and results.isdisjoint({"pass", "bestguesspass", "none"}))
+    if trusted_server is None:
+        return any(map(_has_failed, by_server.values()))
+    results = by_server[trusted_server.lower()]
+    return _has_failed(results) or results.isdisjoint({*_DMARC_PASSED, "dmarc=none"})
+
+
+def _has_failed(results: set[str]) -> bool:
+    if "dmarc=fail" in results:
+        return True
+    return results.isdisjoint(_DMARC_PASSED) and not results.isdisjoint(_SPF_FAILED)
