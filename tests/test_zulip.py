@@ -58,8 +58,8 @@ def test_retry_event_gives_up_after_three_retries(postroom):
     @assign_queue("mail")
     class Mail(QueueProcessingWorker):
         def consume(self, event):
-            tries.append(event.get("failed_tries"))
             retry_event(self.queue_name, event, abandoned.append)
+            tries.append(event.get("failed_tries"))
 
     queue_json_publish("mail", {})
     postroom.drain()

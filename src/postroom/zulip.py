@@ -207,10 +207,10 @@ def retry_event(
 
     Args:
         queue_name: A declared queue.
-        event: The payload, whose field ``failed_tries`` counts the calls.
+        event: The payload. It is copied, and the copy's field ``failed_tries`` counts the calls.
         failure_processor: Gets the event instead at the fourth call.
     """
-    event["failed_tries"] = event.get("failed_tries", 0) + 1
+    event = {**event, "failed_tries": event.get("failed_tries", 0) + 1}
     if event["failed_tries"] <= MAX_REQUEST_RETRIES:
         queue_json_publish_rollback_unsafe(queue_name, event)
     else:
