@@ -42,7 +42,7 @@ of them."""
 class Claims(Struct, frozen=True):
     """What a token says. ``user`` is empty for somebody who is not logged in. Times are in seconds since the epoch.
     ``queues``: where the user's browser may publish. ``session``: identifies the login, if the application provides
-    that."""
+    that. ``scope``: the page's scope, if a mount must ask the application about the user at each request."""
 
     user: str
     audiences: tuple[str, ...]
@@ -50,6 +50,7 @@ class Claims(Struct, frozen=True):
     expires: float
     queues: tuple[str, ...] = ()
     session: str = ""
+    scope: dict[str, str] | None = None
 
 
 class BadToken(Exception):
@@ -70,11 +71,12 @@ def issue(
     publish: Iterable[str] = (),
     session: str = "",
     bound: bool = False,
+    scope: dict[str, str] | None = None,
 ) -> str:
     """Returns a signed token for ``user``, valid for ``lifetime`` seconds. ``audiences``: one, or several. ``since``:
     when the rights of the user were read, by ``time.time``; now by default. A later revocation makes the token void.
-    ``publish``: the names of the queues to which the user may publish. ``session``: see ``Claims``.
-    ``bound``: the token is valid only together with ``binding_cookie``.
+    ``publish``: the names of the queues to which the user may publish. ``session`` and ``scope``: see
+    ``Claims``. ``bound``: the token is valid only together with ``binding_cookie``.
 
     Raises PostroomError where the token would not fit a cookie, and where somebody without an id would publish."""
     names = (audiences,) if isinstance(audiences, str) else tuple(dict.fromkeys(audiences))
@@ -88,7 +90,13 @@ def issue(
         check_audiences(names)
     now = time.time() if since is None else since
     claims = Claims(
-        user=str(user), audiences=names, issued=now, expires=now + lifetime, queues=queues, session=session
+        user=str(user),
+        audiences=names,
+        issued=now,
+        expires=now + lifetime,
+        queues=queues,
+        session=session,
+        scope=scope,
     )
     payload = _text(zlib.compress(msgspec.json.encode(claims), 9))
     key = secret if secret in _keys(secret) else strip_invisible(secret)
@@ -106,6 +114,12 @@ def binding_cookie(secret: str, user: str, session: str) -> tuple[str, str]:
     Each user has another name, because tabs with bearer tokens may belong to different users."""
     value = _signature(strip_invisible(secret), msgspec.json.encode([user, session]).decode(), "cookie")
     return f"{COOKIE}_{zlib.crc32(user.encode()):08x}", _text(value[:16])
+
+
+def choose_token(page_token: str, authorization: str, cookie: Callable[[str], str | None]) -> str:
+    """Returns the page's own token, or else the bearer token in ``authorization``, or else the one in the cookie."""
+    kind, _, bearer = authorization.partition(" ")  # any other kind is for a proxy
+    return page_token or (bearer if kind == "Bearer" else cookie(COOKIE) or "")
 
 
 def check(secret: str, token: str, cookie: Callable[[str], str | None] = lambda _: None) -> Claims:
