@@ -55,9 +55,10 @@ NEVER_ERASED: Final = (
     "reused yet\n- binary or encoded payloads\n- live events and the ids of finished jobs, before they expire\n- "
     "attempts that a worker could not write to the history yet, and jobs that are enqueued meanwhile\n- a Celery "
     "result backend other than Postroom's\nIf an error message has the value as an ordinary word, it may stay in "
-    "the list of problems, and in the record of alerts for at least 7 days after the problem is resolved.\nA "
-    "finished job is found only by what is kept of it. Positional arguments have names only in Celery's and "
-    "Django's tasks, so user_id=7 misses them elsewhere. To match that value in any position, erase args=7."
+    "the list of problems, and in the record of alerts for at least 7 days after the problem is resolved.\nIn a "
+    "finished job's arguments, a name is not found within a longer text. Positional arguments have names only in "
+    "Celery's and Django's tasks, so user_id=7 misses them elsewhere. To match that value in any position, erase "
+    "args=7."
 )
 AGAIN: Final = "erase again"
 PAGE_SIZE: Final = 500
