@@ -12,6 +12,8 @@ from typing import Any, Final
 from django.db.backends.dummy.base import DatabaseWrapper
 from django.utils.functional import cached_property
 
+from postroom.base.databases.session_settings import changes_session
+
 _CONNECTION_ATTRIBUTES: Final = frozenset(
     vars(DatabaseWrapper({})).keys() - {"settings_dict", "force_debug_cursor"}
     | {"_named_cursor_idx", "search_path_set_schemas"}  # of the PostgreSQL backend, and of django-tenants
@@ -37,6 +39,9 @@ class WrapperState:
             name: attributes[name] for name in filterfalse(_CONNECTION_ATTRIBUTES.__contains__, attributes)
         }
         self._wrappers = database.execute_wrappers.copy()
+        self._is_connecting = False
+        if _reuses_sessions(database):
+            database.execute_wrappers.insert(0, self._watch)
         connect = database.connect if around_connect is None else functools.partial(around_connect, database.connect)
         # This comes last, because a time limit may interrupt the constructor.
         database.connect = functools.partial(self._connect, connect)
@@ -62,7 +67,11 @@ class WrapperState:
         database = self.database
         changes = self._changes()
         wrappers = database.execute_wrappers.copy()
-        connect()
+        self._is_connecting = True
+        try:
+            connect()
+        finally:
+            self._is_connecting = False
         for name, value in self._changes().items():
             if name not in changes or changes[name] is not value:
                 _put(self._saved, name, value)
@@ -72,6 +81,15 @@ class WrapperState:
                 for wrapper in database.execute_wrappers
                 if wrapper in self._wrappers or wrapper not in wrappers
             ]
+
+    def _watch(self, execute: Callable[..., Any], sql: object, *arguments: Any) -> Any:
+        """Executes a statement. If that changes a setting of the session, it replaces the wrapper's ``close`` by one
+        that ends the session, which ``restore`` then calls. This is one of Django's ``execute_wrappers``."""
+        # django-tenants sets its search path by itself, before each use of the connection.
+        is_tenants_own = "include_public_schema" in self._saved and str(sql).startswith("SET search_path")
+        if not self._is_connecting and not is_tenants_own and changes_session(str(sql)):
+            self.database.close = functools.partial(_end_session, self.database)
+        return execute(sql, *arguments)
 
     def _changes(self) -> dict[str, object]:
         """Returns the attributes that were set, replaced or deleted, except for cached properties."""
@@ -85,6 +103,19 @@ class WrapperState:
             if attributes.get(name, _MISSING) is not saved.get(name, _MISSING)
             and not isinstance(getattr(type(self.database), name, None), (cached_property, functools.cached_property))
         }
+
+
+def _reuses_sessions(database: Any) -> bool:
+    settings = database.settings_dict
+    is_kept = settings["CONN_MAX_AGE"] != 0 or bool(settings["OPTIONS"].get("pool"))
+    return is_kept and database.vendor in ("postgresql", "mysql")
+
+
+def _end_session(database: Any) -> None:
+    """Closes the wrapper's connection, even if it belongs to a pool."""
+    if hasattr(database.connection, "_expire_at"):
+        database.connection._expire_at = 0.0  # psycopg's pool would log a warning for one that is returned closed.
+    type(database).close(database)
 
 
 def _put(attributes: dict[str, Any], name: str, value: object) -> None:

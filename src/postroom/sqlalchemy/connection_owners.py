@@ -1,8 +1,9 @@
 """Tells ``runtime.statements`` which event uses which connection, for all engines of the process.
 
 A connection belongs to the event that has taken it from its pool or has run the latest statement on it, until it is
-returned. The pool replaces one on which a statement was cancelled, when it is taken again. Nothing listens for the
-return, because the pool loses the connection if a time limit interrupts such a listener."""
+returned. The pool replaces one on which a statement was cancelled, or another event has changed a setting of the
+session, when it is taken again. Nothing listens for the return, because the pool loses the connection if a time limit
+interrupts such a listener."""
 
 import weakref
 from collections.abc import Iterator
@@ -15,11 +16,13 @@ from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, SingletonThreadPool
 
 from postroom.base.databases import drivers
+from postroom.base.databases.session_settings import changes_session
 from postroom.base.databases.sqlite_locks import blocks_writers
-from postroom.extend import StatementScope, StatementWatch
+from postroom.extend import StatementScope, StatementWatch, running
 
 _LIBPQ_DRIVERS: Final = frozenset({"psycopg", "psycopg2"})
 _WATCH: Final = "postroom.watch"
+_SET_BY: Final = "postroom.set_by"
 _CHECKS_CLIENT: Final = "postroom.checks_client"
 
 
@@ -34,10 +37,12 @@ def watch_connections() -> None:
 
 def _on_checkout(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
     """Ends a connection's previous watch at its checkout, and raises DisconnectionError, so that the pool replaces
-    it, if a statement was cancelled on it. An event's psycopg connection gets a new watch, which covers
-    ``Engine.raw_connection``, the usual way to COPY."""
+    it, if a statement was cancelled on it or it has another event's settings. An event's psycopg connection gets a
+    new watch, which covers ``Engine.raw_connection``, the usual way to COPY."""
     if entry.record_info and (earlier := entry.record_info.pop(_WATCH, None)) is not None and earlier.end():
         raise DisconnectionError("a statement of an interrupted job was cancelled on this connection")
+    if _SET_BY in entry.info and entry.info[_SET_BY] != _identify_attempt():
+        raise DisconnectionError("another job has changed a setting of this connection")
     if StatementScope.current() is not None:
         packages = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
         if packages & _LIBPQ_DRIVERS:
@@ -69,6 +74,8 @@ def _before_statement(connection: Connection, cursor: object, statement: str, *_
     scope = StatementScope.current()
     if scope is not None and not scope.has_used_database and _locks_sqlite(connection, statement):
         scope.note_database_use()
+    if connection.dialect.name != "sqlite" and (attempt := _identify_attempt()) and changes_session(statement):
+        proxy.info[_SET_BY] = attempt
     if (notes := proxy.record_info) is None:  # it is detached
         return
     if (watch := notes.get(_WATCH)) is not None:
@@ -80,6 +87,13 @@ def _before_statement(connection: Connection, cursor: object, statement: str, *_
             proxy.invalidate(soft=True)
     if scope is not None and (driver := _driver_of(connection)) is not None:
         _watch(proxy, driver)
+
+
+def _identify_attempt() -> tuple[str, float] | None:
+    attempt = running.get()
+    if attempt is None:
+        return None
+    return attempt.messages[0].id, attempt.started
 
 
 def _locks_sqlite(connection: Connection, statement: str) -> bool:

@@ -8,7 +8,8 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
-from django.db import connection, connections
+from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
 
 from postroom.core.runtime.statements import StatementScope
 from postroom.django import idle_connections
@@ -162,4 +163,45 @@ def test_a_fork_neither_takes_nor_ends_a_parked_connection() -> None:
         finally:
             os._exit(status)
     assert os.waitpid(child, 0)[1] == 0
+    assert job() == first
+
+
+@pytest.fixture(params=["CONN_MAX_AGE", "pool"])
+def reused(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Connections that are reused in either way, and that the application sets up when it connects."""
+
+    def set_up(connection: Any, **_: Any) -> None:
+        ask("SET app.region = 'eu'", connection.alias)
+
+    if request.param == "pool":
+        monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", 0)
+        monkeypatch.setitem(connection.settings_dict["OPTIONS"], "pool", {"min_size": 1, "max_size": 1})
+    connection_created.connect(set_up)
+    yield
+    connection_created.disconnect(set_up)
+    close_all()
+
+
+@pytest.mark.databases("postgres")
+@pytest.mark.usefixtures("reused")
+@pytest.mark.parametrize("closes", [False, True])
+@pytest.mark.parametrize("statement", ["SET app.tenant = 'acme'", "SELECT set_config('app.tenant', 'acme', false)"])
+def test_what_a_job_sets_does_not_reach_the_next_job(statement: str, closes: bool, caplog: Any) -> None:
+    with event():
+        ask(statement)
+        assert ask("SHOW app.tenant") == "acme"
+        if closes:
+            connection.close()
+    with event():
+        assert ask("SELECT current_setting('app.tenant', true)") is None
+        assert (ask("SHOW app.region"), ask("SHOW TimeZone")) == ("eu", connection.timezone_name)
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+
+
+@pytest.mark.databases("postgres")
+@pytest.mark.usefixtures("reused")
+def test_a_job_that_sets_something_for_its_transaction_leaves_the_connection_to_the_next() -> None:
+    with event(), transaction.atomic():
+        ask("SET LOCAL app.tenant = 'acme'")
+        first = session()
     assert job() == first
