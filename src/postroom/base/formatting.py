@@ -11,6 +11,7 @@ from .text.printable import safe, safe_lines
 from .wire.codec import BadBody, parse
 from .wire.encryption import masked_json
 from .wire.event import Progress
+from .wire.hidden_arguments import without_hidden_arguments
 from .wire.message import Message
 
 UNKNOWN = "–"  # noqa: RUF001 - a dash, not a minus
@@ -159,7 +160,7 @@ def payload_fields(message: Message) -> dict[str, Any]:
         parse(message.body)
     except BadBody:
         return {"payload": None, "body": message.body}
-    return {"payload": msgspec.Raw(msgspec.json.format(message.body, indent=-1))}
+    return {"payload": msgspec.Raw(msgspec.json.format(without_hidden_arguments(message.body), indent=-1))}
 
 
 def truncate(text: str, width: int | None) -> str:

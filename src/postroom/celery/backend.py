@@ -2,6 +2,8 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
+from inspect import Parameter
 from typing import Any, Final
 
 from celery import exceptions, states
@@ -9,9 +11,11 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from kombu.utils.encoding import ensure_bytes
 
+from postroom.base.system.annotations import signature
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import uncommitted
 from postroom.extensions.results import celery_rows
+from postroom.extensions.results.argument_hashes import NO_ARGUMENTS, hash_arguments
 from postroom.extensions.results.results import DEFAULT_RETENTION
 from postroom.extensions.results.states import ResultState
 
@@ -63,15 +67,26 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         meta["task_id"] = task_id
         seconds = self._failure_expires if state == states.FAILURE else self.expires
         row_state = ResultState.DONE if state == states.SUCCESS else ResultState.OPEN
-        self._write(self.get_key_for_task(task_id), self.encode(meta), row_state, seconds)
+        key = self.get_key_for_task(task_id)
+        hashes = hash_arguments(celery_rows.shorten_key(key), self._arguments_of(request))
+        self._write(key, self.encode(meta), row_state, hashes, seconds)
         return result
 
-    def set(self, key: bytes, value: str | bytes) -> None:
-        self._write(key, value, ResultState.OPEN, self.expires)
+    def _arguments_of(self, request: Any) -> dict[str, Any]:
+        """Returns a request's arguments, and the positional ones also by their names."""
+        args = getattr(request, "args", None) or ()
+        arguments = {"args": args, "kwargs": getattr(request, "kwargs", None)}
+        task = self.app.tasks.get(getattr(request, "task", None))
+        if task is None:
+            return arguments
+        return dict(zip(_positional_names(task.run), args, strict=False)) | arguments
 
-    def _write(self, key: bytes, value: str | bytes, state: ResultState, seconds: float | None) -> None:
+    def set(self, key: bytes, value: str | bytes) -> None:
+        self._write(key, value, ResultState.OPEN, NO_ARGUMENTS, self.expires)
+
+    def _write(self, key: bytes, value: str | bytes, state: ResultState, hashes: str, seconds: float | None) -> None:
         apply_settings()
-        celery_rows.store(key, state, ensure_bytes(value), seconds)
+        celery_rows.store(key, state, ensure_bytes(value), hashes, seconds)
 
     def delete(self, key: bytes) -> None:
         apply_settings()
@@ -156,6 +171,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
             Chord(self, request.group).count(request, state, result)
+
+
+@lru_cache(1000)
+def _positional_names(function: Callable[..., Any]) -> list[str]:
+    parameters = signature(function).parameters.values()
+    return [parameter.name for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
 
 
 def _refuse_to_wait(awaited: Any) -> None:

@@ -12,11 +12,14 @@ from celery import Celery, _state
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from postroom.base.system import time_of_day
+from postroom.base.system.annotations import signature
 from postroom.base.wire.headers import MAX_NAME_LENGTH
+from postroom.base.wire.hidden_arguments import REPRESENTATIONS
+from postroom.base.wire.plain_secrets import refuse_secrets, secret_parameters
 from postroom.extend import current, delay_in_seconds, new_message
 
 from . import transactions
-from .message import pack
+from .message import TaskMessage, body_of, pack
 from .queues import is_urgent, queue_of
 
 LOCKING_BASES: Final = frozenset({"celery_once.tasks", "celery_singleton.singleton"})
@@ -26,10 +29,14 @@ LOCKING_BASES: Final = frozenset({"celery_once.tasks", "celery_singleton.singlet
 def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bool = True) -> None:
     """Publishes a message of kombu's to the Celery queue ``queue``. Raises as ``queue_json_publish``, but like
     Celery it blocks a running event loop instead of refusing it."""
-    headers = message["headers"]
-    properties = message["properties"]
+    hiding_options = _inherited_representations(message["headers"]["id"])
+    headers = message["headers"] | hiding_options
+    properties = message["properties"] | hiding_options
     route = queue_of(queue)
     payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
+    task = app.tasks.get(headers["task"])
+    if task is not None and secret_parameters(task.run) and not _is_follow_up(headers):
+        _refuse_secrets(task, payload, message["content-type"])
     urgent = is_urgent(app, properties.get("priority"))
     event = new_message(
         route, payload, str(headers["id"]), priority=int(urgent), name=headers["task"][:MAX_NAME_LENGTH]
@@ -38,8 +45,27 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     delay = max(0.0, maybe_make_aware(maybe_iso8601(eta)).timestamp() - time.time()) if eta else 0.0
     if eta and time_of_day.is_advanced() and not _has_countdown():
         time_of_day.warn_if_advanced(route.name, "eta=")
-    joins = outbox and current().database is not None and _joins(app, headers, properties)
+    joins = outbox and current().database is not None and _joins(task, headers, properties)
     transactions.send_task(route.name, event, delay_in_seconds(route, delay), joins=joins)
+
+
+def _inherited_representations(task_id: str) -> dict[str, str]:
+    """Returns the ``argsrepr`` and ``kwargsrepr`` that the running task was called with, if this is its retry.
+    Celery leaves them out."""
+    running = _state.get_current_worker_task()
+    if running is None or running.request.id != task_id:
+        return {}
+    properties = running.request.properties or {}
+    return {option: properties[option] for option in REPRESENTATIONS.values() if properties.get(option) is not None}
+
+
+def _refuse_secrets(task: Any, payload: TaskMessage, content_type: str) -> None:
+    args, kwargs, _ = body_of(payload, {content_type})
+    try:
+        call = signature(task.run).bind_partial(*args, **kwargs)
+    except TypeError:  # The call may be meant for newer code.
+        return
+    refuse_secrets(task.name, task.run, call.arguments)
 
 
 def _has_countdown() -> bool:
@@ -48,14 +74,19 @@ def _has_countdown() -> bool:
     return any(frame.f_code is Celery.send_task.__code__ and frame.f_locals["countdown"] for frame in frames)
 
 
-def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:
-    """Returns whether a publish joins the open transaction. It does unless the call or the task opts out, or
-    Celery itself publishes for the running task, as for a retry or the rest of a chain."""
-    running = _state.get_current_worker_task()
-    if running is not None and (_continues(running.request, headers) or _tracer_publishes(running)):
+def _joins(task: object, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:
+    """Returns whether a publish joins the open transaction. It does unless the call or the task opts out, or it is
+    a follow-up."""
+    if _is_follow_up(headers):
         return False
     outbox_option = properties.get("outbox")
-    return joins_by_default(app.tasks.get(headers["task"])) if outbox_option is None else bool(outbox_option)
+    return joins_by_default(task) if outbox_option is None else bool(outbox_option)
+
+
+def _is_follow_up(headers: Mapping[str, Any]) -> bool:
+    """Returns whether Celery itself publishes for the running task, as for a retry or the rest of a chain."""
+    running = _state.get_current_worker_task()
+    return running is not None and (_continues(running.request, headers) or _tracer_publishes(running))
 
 
 def joins_by_default(task: object) -> bool:

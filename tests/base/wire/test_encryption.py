@@ -1,6 +1,5 @@
 """Secrets arrive, and their plain text is stored nowhere."""
 
-import logging
 from dataclasses import dataclass
 from datetime import date
 from typing import Annotated, Any
@@ -219,31 +218,96 @@ def test_a_wrong_key_is_refused_without_being_shown(monkeypatch):
     assert "hunter2" not in str(refusal.value)
 
 
-def test_without_a_key_no_secret_turns_into_asterisks(postroom, monkeypatch, caplog):
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [*VALUES, (Secret, PLAIN), (SecretStr, PLAIN), (list[Account], [{"email": "ada", "password": PLAIN}])],
+    ids=lambda part: getattr(part, "__name__", ""),
+)
+def test_without_a_key_a_secret_is_refused(monkeypatch, annotation, value):
     monkeypatch.delenv(VARIABLE)
-    seen = []
-    with caplog.at_level(logging.WARNING):
-
-        @job
-        def create(account: Account, token: Secret | None = None) -> None:
-            seen.append(account.model_dump_json())
-            account.password.get_secret_value()
-
-    assert "create takes a secret" in caplog.text
-    assert VARIABLE in caplog.text
-    for token in (PLAIN, Secret(PLAIN)):
-        with pytest.raises(WrongPayload, match="encryption_keys"):
-            create.enqueue(ACCOUNT, token)
-    create.enqueue(ACCOUNT)
-    with pytest.raises(SettingsError, match=r"stored as asterisks.*encryption_keys"):
-        postroom.drain()
-    assert seen == ['{"email":"ada@example.com","password":"**********"}']
+    with pytest.raises(WrongPayload, match="encryption_keys"):
+        Codec(annotation).encode("q", value)
+    with pytest.raises(WrongPayload, match="encryption_keys"):
+        Codec(arguments_type("call", {"value": annotation})).encode("q", {"value": value})
+    stored = ValueType(annotation).store(value, 1 << 20)
+    assert stored.body == b"null"
+    assert "encryption_keys" in stored.problem
 
 
-def test_without_a_key_a_model_that_reveals_its_secret_works_as_in_0_4(monkeypatch):
+def test_without_a_key_a_call_that_stores_no_secret_is_accepted(postroom, monkeypatch):
     monkeypatch.delenv(VARIABLE)
-    codec = Codec(Revealing)
-    assert codec.decode(codec.encode("q", Revealing(password=PLAIN))).password.get_secret_value() == PLAIN
+
+    class Person(BaseModel):
+        email: str
+
+    class SignUp(Person):
+        password: SecretStr
+
+    @job(keep_results=60)
+    def greet(person: Person) -> str:
+        return person.email
+
+    @job(keep_results=60)
+    def connect(ours: Ours) -> bool:
+        return ours.token is None
+
+    assert greet.result(greet.enqueue(SignUp(email="ada", password=PLAIN))) == "ada"
+    assert connect.result(connect.enqueue(Ours()))
+
+
+class Moving(BaseModel):
+    password: SecretStr
+
+    @pydantic.model_serializer
+    def nest(self):
+        return {"login": {"password": self.password.get_secret_value()}}
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def flatten(cls, data):
+        return data.get("login", data)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "reason"),
+    [
+        (Account, ACCOUNT.model_dump(mode="json"), "as asterisks"),
+        (Account, Account.model_validate_json(ACCOUNT.model_dump_json()), "as asterisks"),
+        (Moving, Moving(password=PLAIN), "reveals a secret"),
+    ],
+)
+def test_a_secret_that_would_be_lost_or_revealed_is_refused(annotation, value, reason):
+    with pytest.raises(WrongPayload, match=reason):
+        Codec(annotation).encode("q", value)
+
+
+def test_a_result_that_does_not_fit_its_annotation_leaves_no_secret():
+    stored = ValueType(Account).store({"password": PLAIN}, 1000)
+    assert (stored.body, bool(stored.problem)) == (b"null", True)
+
+
+def test_what_earlier_releases_stored_without_a_key_is_read(monkeypatch):
+    monkeypatch.delenv(VARIABLE)
+    codec = Codec(Account)
+    assert codec.decode(b'{"email":"ada@example.com","password":"%b"}' % PLAIN.encode()) == ACCOUNT
+    masked = ACCOUNT.model_dump_json().encode()
+    account = codec.decode(masked)
+    assert codec.encode("q", account) == masked  # A flow may pass it to a step that never reads it.
+    with pytest.raises(SettingsError, match="stored as asterisks"):
+        account.password.get_secret_value()
+
+
+def test_without_a_key_a_step_in_the_flows_own_process_takes_a_secret(postroom, monkeypatch):
+    monkeypatch.delenv(VARIABLE)
+
+    def measure(account: Account) -> int:
+        return len(account.password.get_secret_value())
+
+    @flow
+    def onboard(run: Run) -> int:
+        return run.step(measure, ACCOUNT)
+
+    assert onboard.result(onboard.enqueue()) == len(PLAIN)
 
 
 def new_account() -> Account:

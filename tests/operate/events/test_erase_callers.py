@@ -127,4 +127,6 @@ def test_the_flows_that_wait_for_the_caller_go_on_and_another_is_cancelled(postr
     assert "1 flow of trial must end first" in first
     assert second == []
     assert [each for each in list_flows("trial") if each.state == "waiting"] == []
+    # The caller has ended since, and its result is found by its argument.
+    assert erase(ADA).counts == {"results and checkpoints of close": 1}
     assert erase(ADA, dry_run=True).counts == {}

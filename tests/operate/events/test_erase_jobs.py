@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from postroom import Run, configure, erase, flow, job, notify_flow, write_output
+from postroom import Drop, Run, configure, erase, flow, job, notify_flow, write_output
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.states import CancelOutcome
 from postroom.core.history import packing
@@ -13,7 +13,9 @@ from postroom.core.history.store import store_of
 from postroom.core.queues.detail_rules import detail_rules_of
 from postroom.core.queues.registry import assignments
 from postroom.core.runtime.runtime import broker, current
+from postroom.extensions.results.results import results
 from postroom.extensions.results.searched_rows import scan_rows
+from postroom.extensions.results.states import ResultState
 from postroom.testing.room import Room
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -184,3 +186,68 @@ def test_more_jobs_do_not_read_the_history_more_often(postroom: Room, monkeypatc
     reads.clear()
     assert erase("customer_id=2").counts["results and checkpoints of export"] == 150
     assert 0 < len(reads) <= reads_for_two
+
+
+@pytest.mark.parametrize(
+    ("value", "is_found"),
+    [
+        ("customer.id=1", True),
+        ("id=1", True),
+        ("ADA@example.com", True),
+        ("sender=ada@example.com", True),
+        ("Ada Lovelace", True),
+        ("orders=4711", True),
+        ("orders=1", False),
+        ("da@example.com", False),
+    ],
+)
+def test_a_result_is_found_by_the_arguments_of_its_job(postroom: Room, value: str, is_found: bool) -> None:
+    @job(keep_results=3600)
+    def export(customer: dict, sender: str, orders: list[int]) -> str:
+        return NAMES[customer["id"]]
+
+    export.enqueue({"id": 1, "name": "Ada Lovelace"}, "A. <ada@example.com>", [4711, 4712])
+    export.enqueue({"id": 2, "name": "Bob"}, "bob@example.com", [])
+    postroom.drain()
+    assert "lovelace" not in repr(list(scan_rows(broker().results))).lower()
+    assert erase(value).left == []
+    assert stored_names() == ({"Bob"} if is_found else {"Ada", "Bob"})
+
+
+def test_a_flow_and_output_without_a_result_are_found_by_their_arguments(postroom: Room) -> None:
+    @flow
+    def onboard(run: Run, customer_id: int) -> str:
+        return run.step(greet, customer_id)
+
+    @job(keep_results=3600)
+    def give_up(customer_id: int) -> None:
+        greet(customer_id)
+        raise Drop("it is too late")
+
+    for declared in (onboard, give_up):
+        declared.enqueue(1)
+        declared.enqueue(2)
+    postroom.drain()
+    assert erase("customer_id=1").left == []
+    assert stored_names() == {"Bob"}
+
+
+def test_a_result_is_not_found_by_the_arguments_of_an_earlier_job_with_its_id(postroom: Room) -> None:
+    export = declare_job("export")
+    for customer_id in (1, 2):
+        export.with_options(job_id="export").enqueue(customer_id)
+        postroom.drain()
+    erase("customer_id=1")
+    assert stored_names() == {"Bob"}
+    erase("customer_id=2")
+    assert stored_names() == set()
+
+
+def test_a_result_of_an_earlier_release_is_reported_until_it_is_gone(postroom: Room) -> None:
+    declare_job("export")
+    results("export").set_own("old-export", ResultState.DONE, "", b'"Ada"', 3600)
+    results("export").set_own("empty", ResultState.DONE, "", b"null", 3600)
+    (sentence,) = erase("customer_id=1").left
+    assert "1 result of export" in sentence
+    erase("old-export")
+    assert erase("customer_id=1").left == []

@@ -16,6 +16,7 @@ import msgspec
 from postroom.base.signals import NeedsNewerCode
 from postroom.errors import SettingsError
 
+from .hidden_arguments import without_hidden_arguments
 from .records import attributes_of
 from .secret import MASK, SET_A_KEY, Secret, is_masked, is_secret_type
 
@@ -38,6 +39,10 @@ _key_source: Callable[[], tuple[str, ...]] = tuple
 
 class UnknownKey(NeedsNewerCode, SettingsError):
     """None of the keys decrypts a secret. Its event waits, because a deploy may bring the key."""
+
+
+class MissingKey(ValueError):
+    """A secret is to be stored, and there is no key."""
 
 
 def clears_frames(function: Callable[P, R]) -> Callable[P, R]:
@@ -98,9 +103,9 @@ def digest(data: bytes) -> str:
 
 @clears_frames
 def encrypt_secret(secret: Any, to_json: Callable[[Any], bytes]) -> dict[str, str]:
-    """Returns the stored form of a secret. Raises ValueError if there is no key."""
+    """Returns the stored form of a secret. Raises MissingKey."""
     if not has_key():
-        raise ValueError(f"a secret cannot be stored without a key: {SET_A_KEY}")
+        raise MissingKey(f"a secret cannot be stored without a key: {SET_A_KEY}")
     value = secret.get_secret_value()
     if isinstance(value, bytes):
         kind = "SecretBytes"
@@ -113,13 +118,10 @@ def encrypt_secret(secret: Any, to_json: Callable[[Any], bytes]) -> dict[str, st
 
 
 def encrypt_fields(value: Any, data: Any, to_json: Callable[[Any], bytes]) -> Any:
-    """Returns ``data``, the parsed JSON that pydantic has dumped for ``value``, with its secrets encrypted. Without a
-    key, pydantic's own secrets stay as it has dumped them."""
+    """Returns ``data``, the parsed JSON that pydantic has dumped for ``value``, with its secrets encrypted. One that
+    has arrived as asterisks stays so. Raises MissingKey."""
     if is_secret_type(type(value)):
-        can_encrypt = isinstance(value, Secret) or (has_key() and not is_masked(value))
-        if can_encrypt:
-            return encrypt_secret(value, to_json)
-        return data
+        return data if is_masked(value) else encrypt_secret(value, to_json)
     if getattr(value, "__pydantic_root_model__", False):
         return encrypt_fields(value.root, data, to_json)
     if isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
@@ -246,7 +248,9 @@ def _decrypt(token: str) -> bytes:
 
 
 def masked_json(body: bytes) -> bytes:
-    """Returns JSON with asterisks in the place of each secret. The JSON may be cut off."""
+    """Returns JSON with asterisks in the place of each secret, and without the arguments that Celery's
+    ``argsrepr`` hides. For the secrets, the JSON may be cut off."""
+    body = without_hidden_arguments(body)
     if MARKER not in body:
         return body
     return _ENCRYPTED.sub(b'"%b"' % MASK.encode(), body)

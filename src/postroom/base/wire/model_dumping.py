@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from typing import Any, Final
 
-from . import encryption
 from .records import is_pydantic
 
 _ROUND_TRIP_FORMS: Final = (
@@ -18,7 +17,7 @@ def dump_variants(model: Any, *, has_secrets: bool, has_sdk_models: bool) -> Ite
     """Yields a model's JSON in each form that pydantic can write, the preferred one first. Secrets are not yet
     encrypted. Raises RecursionError if the model is nested too deeply or contains itself."""
     forms = _ALL_FORMS
-    if has_secrets and encryption.has_key():
+    if has_secrets:
         forms = _ROUND_TRIP_FORMS  # A computed field may contain a secret's value.
     for options in forms:
         if has_sdk_models:  # pydantic would warn of the fields that the SDK has not validated.

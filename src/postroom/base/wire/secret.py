@@ -1,6 +1,7 @@
 """``Secret``, and how it and pydantic's secret types are found in annotations and values."""
 
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -129,8 +130,8 @@ def secrets_in(value: Any) -> Iterator[Any]:
         if is_secret_type(type(part)):
             yield part
         elif isinstance(part, dict):
-            stack += part.values()
-        elif isinstance(part, list | tuple | set | frozenset):
+            stack += [*part, *part.values()]
+        elif isinstance(part, list | tuple | set | frozenset | deque):
             stack += part
         else:
             stack += attributes_of(part).values()

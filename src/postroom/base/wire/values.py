@@ -150,8 +150,9 @@ class ValueType:
             return StoredValue(error.body, problem=str(error))
         except WrongReply as error:
             problem = str(error)
-        with suppress(WrongReply):
-            return StoredValue(encode_result(value, max_bytes), problem=problem)
+        if not self.has_secrets:  # Only the annotation tells which plain values must be encrypted.
+            with suppress(WrongReply):
+                return StoredValue(encode_result(value, max_bytes), problem=problem)
         return StoredValue(b"null", problem=problem)
 
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:

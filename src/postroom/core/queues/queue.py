@@ -31,7 +31,6 @@ from postroom.base.system.annotations import mark_coroutine_function, signature
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
 from postroom.base.wire.message import Message
-from postroom.base.wire.secret import SET_A_KEY
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
@@ -133,7 +132,6 @@ class Route(Generic[P]):
         route._set_uniqueness()
         for key in route.keys:
             key.check(payload)
-        route._warn_without_key()
         return route
 
     def set_expiry(self, expires: float | timedelta | None) -> None:
@@ -271,14 +269,6 @@ class Route(Generic[P]):
         self.unique_by = PayloadKey(name, "unique_by", unique_by, self.payload)
         self.uniqueness = Uniqueness(keep, debounce, debounce_max or DEBOUNCE_MAX_FACTOR * debounce)
 
-    def _warn_without_key(self) -> None:
-        configuration = current().configuration
-        if self.codec.has_secrets and not configuration.encryption_keys() and not configuration.awaits_django():
-            import logging
-
-            text = "%s takes a secret, which cannot be stored without a key: %s, before this declaration"
-            logging.getLogger("postroom").warning(text, self.label, SET_A_KEY)
-
 
 def _show_options(constructor: F) -> F:
     """Lets ``help`` and ``inspect.signature`` show each option of ``Queue`` in the place of ``**options``."""
@@ -407,7 +397,6 @@ class Queue(Route[P]):
         self._register()
         if options["limit_by"] is None:
             self._warn_of_limits_per_unique_key(options["limit"], options["rate"])
-        self._warn_without_key()
 
     def _register(self) -> None:
         queues = current().registry.queues

@@ -23,14 +23,16 @@ from msgspec import Struct, field
 
 from postroom.base.system.threads import ServiceThread, new_lock, sleep
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import new_id
+from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import WrongReply, encode_result
 from postroom.base.wire.step_key import StepKey, step_key_in
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Attempt, current, current_event, running
+from postroom.extensions.results.argument_hashes import hash_call
+from postroom.extensions.results.outcome_rows import OutcomeRows
 from postroom.extensions.results.outcomes import retention
 from postroom.extensions.results.output_rows import JOB, OutputPart, OutputRows
-from postroom.extensions.results.results import Results, fenced, results
+from postroom.extensions.results.results import DEFAULT_RETENTION, Results, fenced, results
 from postroom.extensions.results.retries import retry_while_unavailable
 from postroom.extensions.results.states import ResultState, StepState
 
@@ -141,7 +143,7 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
     if not is_flow and h.STEP in event.headers:
         step = step_key_in(event)
         destination = Destination(OutputPart(step.step, step.item), partial(_awaits_item, step))
-        return OutputWriter(step.queue, step.flow, event.epoch, destination)
+        return OutputWriter(step.queue, step.flow, event, destination)
     job = h.name_of(event.headers)
     if not is_flow and not retention(attempt.queue, job):
         attempt.max_attempts = 1
@@ -150,7 +152,7 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
             "an option such as keep_results=3600, can do that"
         )
     destination = Destination(JOB, partial(_awaits_result, event.id, attempt.started))
-    return OutputWriter(attempt.queue, event.id, event.epoch, destination)
+    return OutputWriter(attempt.queue, event.id, event, destination)
 
 
 def _awaits_item(key: StepKey, stored: Results) -> bool:
@@ -192,12 +194,15 @@ class _PendingBatch(Struct):
 
 class OutputWriter:
     """The output of one attempt. Any thread may write to it. It stores nothing once the database may have lost its
-    earlier writes, which ends the ``epoch``."""
+    earlier writes, which ends the epoch of ``event``. ``queue`` and ``event_id`` name the owner of the output, which
+    for a step is its flow."""
 
-    def __init__(self, queue: str, event_id: str, epoch: str, own_destination: Destination) -> None:
+    def __init__(self, queue: str, event_id: str, event: Message, own_destination: Destination) -> None:
+        self._queue = queue
+        self._event = event
         self.own_destination = own_destination
         self._label = f"{queue} {event_id}"
-        self._rows = OutputRows(fenced(results(queue).table, epoch), queue, event_id)
+        self._rows = OutputRows(fenced(results(queue).table, event.epoch), queue, event_id)
         self._parts: dict[OutputPart, _PartState] = {}
         self._claimed: set[OutputPart] = set()
         """The parts that are neither confirmed nor withdrawn yet."""
@@ -332,6 +337,9 @@ class OutputWriter:
             return 0
         if part.turn is not None:
             return self._rows.count(part)
+        if part == JOB:  # The output stays even if the job ends without a result.
+            hashes = hash_call(self._queue, self._event)
+            OutcomeRows.of(self._rows.results).set_arguments(self._event.id, hashes, DEFAULT_RETENTION)
         if not self._rows.begin(part):
             self._rows.restart(part, state.token)
         self._claimed.add(part)

@@ -28,7 +28,7 @@ VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s) ON CONFLICT DO NOTHING
 """
 _FORGET: Final = "DELETE FROM results WHERE queue = %s AND event = %s"
 _REPLACE: Final = f"""
-UPDATE results SET state = %s, body = %s, at = %s, expires = %s
+UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s
 WHERE queue = %s AND event = %s AND {IS_OWN} AND (state <> {ResultState.DONE:d} OR expires < %s)
 """  # noqa: S608
 _READ: Final = f"""
@@ -37,15 +37,17 @@ WHERE queue = %s AND event IN ({{}}) AND {IS_OWN} AND (expires IS NULL OR expire
 """  # noqa: S608
 
 
-def store(key: str | bytes, state: ResultState, body: bytes, seconds: float | None) -> None:
-    """Stores a key's value for ``seconds``, unless it has a success that has not expired."""
+def store(key: str | bytes, state: ResultState, body: bytes, hashes: str, seconds: float | None) -> None:
+    """Stores a key's value and the hashes of its task's arguments for ``seconds``, unless it has a success that has
+    not expired."""
     event = shorten_key(key)
     expires = expiry(seconds)
-    if insert(event, state=int(state), body=body, expires=expires):
+    add = partial(insert, event, state=int(state), source=hashes, body=body, expires=expires)
+    if add():
         return
     now = time.time()
-    if not change(_REPLACE, int(state), body, now, expires, CELERY_RESULTS, event, now):
-        insert(event, state=int(state), body=body, expires=expires)  # The row may have been deleted meanwhile.
+    if not change(_REPLACE, int(state), hashes, body, now, expires, CELERY_RESULTS, event, now):
+        add()  # The row may have been deleted meanwhile.
 
 
 def load(keys: Sequence[str | bytes]) -> list[bytes | None]:

@@ -4,7 +4,7 @@ A job or a flow that must end first may lose the value as it ends. So it gets a 
 next erasure of the same value finds it. The mark looks like an empty part of the output, which every release ignores.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from hashlib import blake2b
 from itertools import chain, groupby
@@ -15,10 +15,13 @@ from postroom.base.formatting import pluralize
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import Erasure, ResultsTable, Stage, current, job_key
 
+from .argument_hashes import ARGUMENTS, has_argument
 from .chord_rows import task_of_part
+from .kinds import RowKind
 from .output_rows import OutputRows
 from .results import DEFAULT_RETENTION, OUTPUT, Results, find_results
 from .searched_rows import SearchedRow, scan_rows
+from .states import ResultState
 
 _MARK: Final = OUTPUT + "erased "
 _CELERY_TASK_KEY: Final = "celery-task-meta-"
@@ -122,9 +125,18 @@ def _find_matching_events(table: ResultsTable, erasure: Erasure, flows: Unfinish
     ``erasure.kept``, which is emptied."""
     ids_by_queue = erasure.kept
     erasure.kept = defaultdict(set)
+    unlinked_counts: Counter[str] = Counter()
     for (queue, event), rows in groupby(scan_rows(table), attrgetter("queue", "event")):
-        if _EventRows(erasure, flows, rows).select(table):
+        event_rows = _EventRows(erasure, flows, rows)
+        if event_rows.select(table):
             ids_by_queue[queue].add(event)
+        elif event_rows.is_unlinked and erasure.stage is Stage.ALL:
+            unlinked_counts["Celery's tasks" if queue == CELERY_RESULTS else queue] += 1
+    for owner, count in unlinked_counts.items():
+        erasure.left.append(
+            f"Release 0.10 or earlier has stored {pluralize(count, 'result')} of {owner} without the arguments, so "
+            "Postroom cannot tell whose they are. Wait until they expire, or erase the ids of those that you know."
+        )
     return ids_by_queue
 
 
@@ -139,16 +151,43 @@ class _EventRows:
             self._job_id = self._first.event.split(_CELERY_TASK_KEY, 1)[-1]
         self._key = job_key(self._first.queue, self._job_id)
         self._count = 0
+        self._has_hashes = False
+        self._has_data = False
         self._has_value = False
         self._has_value_in_output = False
         self._batches: list[tuple[int, float]] = []
         for row in chain([self._first], rows):
+            if row.row.step == ARGUMENTS:
+                self._search_arguments(row)
+                continue
             self._search(row, has_value=_has_value(erasure, flows, row))
+            if row.kind is RowKind.CELERY and not row.row.step and row.row.source:
+                self._search_arguments(row)
+
+    @property
+    def is_unlinked(self) -> bool:
+        """Whether an ended job has left a result or output, but no hashes of its arguments."""
+        has_ended = not self._first.row.step and not self._first.is_unfinished_flow
+        return has_ended and self._has_data and not self._has_hashes
+
+    def _search_arguments(self, searched: SearchedRow) -> None:
+        erasure = self._erasure
+        self._has_hashes = True
+        if (searched.queue, self._job_id) in erasure.callers:
+            return
+        hashes = searched.row.source
+        if has_argument(hashes, searched.event, erasure.value, is_listed=False):
+            erasure.jobs.dedicated.add(self._key)
+        elif not has_argument(hashes, searched.event, erasure.value, is_listed=True):
+            return
+        self._has_value = True
+        erasure.selects(searched.queue, self._job_id, searched.row.at, has_value=True)
 
     def _search(self, searched: SearchedRow, *, has_value: bool) -> None:
         erasure = self._erasure
         row = searched.row
         self._count += 1
+        self._has_data |= _is_result_or_output(searched)
         if has_value:
             erasure.selects(searched.queue, self._job_id, row.at, has_value=True)
         if row.step == OUTPUT:
@@ -179,6 +218,14 @@ class _EventRows:
                 if erasure.jobs.has(self._key, written_at):
                     OutputRows(table, first.queue, first.event).empty(item)
         return False
+
+
+def _is_result_or_output(searched: SearchedRow) -> bool:
+    row = searched.row
+    if row.step == OUTPUT:
+        return row.body not in (b"", b"[]", b"null")
+    is_outcome = searched.kind in (RowKind.RESULT, RowKind.FLOW, RowKind.CELERY) and not row.step
+    return is_outcome and row.state == ResultState.DONE and row.body != b"null"
 
 
 def _has_value(erasure: Erasure, flows: UnfinishedFlows, row: SearchedRow) -> bool:

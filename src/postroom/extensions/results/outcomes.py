@@ -30,6 +30,7 @@ from postroom.extend import (
     find_assignment,
 )
 
+from .argument_hashes import hash_call
 from .outcome_rows import OutcomeRows
 from .output_rows import JOB, OutputRows
 from .result_notes import write_note
@@ -206,7 +207,8 @@ def _store_result(assignment: Assignment, attempt: Attempt, result: Any) -> None
     if value.problem:
         log.error("job %s %s is done, but %s", queue.name, event.id, source)
     rows = retrying_outcomes(queue.name, event.epoch)
-    is_first = rows.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)
+    hashes = hash_call(queue.name, event)
+    is_first = rows.set_done(event.id, source, value.body, hashes, assignment.options.keep_results or 0.0)
     if attempt.output is None and (event.is_repeated or not is_first):
         _void_earlier_output(assignment, attempt)
 

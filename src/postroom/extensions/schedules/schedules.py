@@ -8,10 +8,9 @@ from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_p
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import parse, to_json
-from postroom.base.wire.encryption import has_key, masked_json
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.response import ResponseStruct
-from postroom.base.wire.secret import SET_A_KEY, is_only_mask, secrets_in
 from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extend import (
@@ -256,9 +255,6 @@ def _set_event(
         raise WrongPayload(f"schedule {name!r} takes a dict of the job's arguments, not {type(arguments).__name__}")
     route = definition.route
     content = definition.content((), arguments or {})
-    if any(map(is_only_mask, secrets_in(route.codec.decode(content.body)))):
-        advice = "pass the secret itself" if has_key() else SET_A_KEY
-        raise WrongPayload(f"schedule {name!r} would store asterisks in the place of a secret: {advice}")
     schedule = StoredSchedule(
         name=_checked(name),
         job=route.label,

@@ -101,8 +101,11 @@ def _parse_call(name: str, text: str, *, is_part_of_flow: bool) -> tuple[str, li
 
 def _format_arguments(fields: dict[str, str]) -> list[str]:
     """Returns the arguments of a payload that has the fields ``args`` and ``kwargs``."""
-    positional_arguments = _split_members(fields.get("args", ""))
-    return positional_arguments + _format_keywords(_split_fields(fields.get("kwargs", "")))
+    args, kwargs = fields.get("args", ""), fields.get("kwargs", "")
+    # A text stands for arguments that Celery's ``argsrepr`` or ``kwargsrepr`` hides.
+    positional_arguments = [args] if args.startswith('"') else _split_members(args)
+    keywords = [kwargs] if kwargs.startswith('"') else _format_keywords(_split_fields(kwargs))
+    return positional_arguments + keywords
 
 
 def _format_keywords(fields: dict[str, str]) -> list[str]:

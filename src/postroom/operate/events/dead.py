@@ -16,7 +16,9 @@ from postroom.base.policy.error_groups import signature
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse_exactly
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.flow_queues import QueueRole
+from postroom.base.wire.hidden_arguments import without_hidden_arguments
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
@@ -249,7 +251,7 @@ def group_dead_letters(
             groups[queue, group_id] = group
             group.count += 1
             group.latest = latest
-            group.died.append(LetterPreview(latest.id, latest.died, message.body[:PREVIEW_SIZE]))
+            group.died.append(LetterPreview(latest.id, latest.died, masked_json(message.body)[:PREVIEW_SIZE]))
 
     sweep(broker, queues, collect, progress)
     return list(groups.values())
@@ -295,7 +297,10 @@ def error_group_id(reason: str, name: str = "", step: str = "") -> str:
 
 def is_editable(queue: str, letter: Message) -> bool:
     """Returns whether a dead letter's payload may be replaced. That of a flow, a step or a signal may not: the new
-    event would have a new id, so a flow would repeat its finished steps, or never get the result."""
+    event would have a new id, so a flow would repeat its finished steps, or never get the result. Nor may one
+    with hidden arguments."""
+    if without_hidden_arguments(letter.body) != letter.body:
+        return False
     assignment = registry.find_assignment(queue)
     return h.STEP not in letter.headers and (assignment is None or assignment.role is QueueRole.JOB)
 

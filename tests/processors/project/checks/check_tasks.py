@@ -16,6 +16,7 @@ from site_ import tasks  # type: ignore[import-not-found]
 from postroom import Drop, NeedsNewerCode, RetryRule, cancel_event, queue_json_publish
 from postroom.base.wire.headers import TIMEOUT
 from postroom.core.runtime.runtime import broker
+from postroom.errors import WrongPayload
 from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
 from postroom.processors.tasks import results
 from postroom.processors.tasks.api import (
@@ -336,6 +337,14 @@ def test_a_task_with_unknown_arguments_waits_for_newer_code(postroom: Any, caplo
         postroom.drain()
     result.refresh()
     assert (result.status, result.attempts) == (READY, 0)
+
+
+def test_an_argument_that_is_annotated_as_a_secret_is_refused(postroom: Any) -> None:
+    with pytest.raises(WrongPayload, match=r"the argument token of the task site_\.tasks\.sync_shop has a secret"):
+        tasks.sync_shop.enqueue("acme", "blue-teapot-7")
+    assert not StoredResult.objects.exists()
+    tasks.sync_shop.enqueue("acme", None)
+    assert postroom.drain().done == 1
 
 
 def test_other_programs_can_publish_tasks(postroom: Any) -> None:

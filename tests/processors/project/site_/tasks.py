@@ -8,7 +8,7 @@ from typing import Any
 import django
 from django.utils import translation
 
-from postroom import Bury, NeedsNewerCode, Retry, RetryRule
+from postroom import Bury, NeedsNewerCode, Retry, RetryRule, Secret
 from postroom.processors.tasks.api import TaskContext, task
 from postroom.processors.tasks.models import StoredResult
 
@@ -18,6 +18,10 @@ attempts: list[int] = []
 @task
 def add(a: int, b: int = 0) -> int:
     return a + b
+
+
+@task
+def sync_shop(shop: str, token: Secret | None = None) -> None: ...
 
 
 @task

@@ -91,7 +91,7 @@ class QuestionResponder:
         """Adds what the consumer has in memory. It asks no executor, so that watching an event cannot slow it."""
         message = event.delivery.message
         log = self._log.latest_log(event.delivery.queue, message.id)
-        payload = masked_json(message.body[:MAX_PAYLOAD_BYTES]).decode(errors="replace")
+        payload = masked_json(message.body)[:MAX_PAYLOAD_BYTES].decode(errors="replace")
         if len(message.body) > MAX_PAYLOAD_BYTES:
             payload += "…"
         details = structs.replace(
