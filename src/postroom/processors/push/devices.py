@@ -49,9 +49,7 @@ def register_browser(user: Any, subscription: Mapping[str, Any]) -> None:
         raise ValueError("the keys of a subscription are p256dh and auth")
     from .signing import public_key as server_key  # imported late, because cryptography is slow to import
 
-    name = id_of(user)
-    session = auth_hash(find_users([name]).get(name))
-    _register(user, Kind.BROWSER, endpoint, auth, public_key=public_key, server_key=server_key(), session=session)
+    _register(user, Kind.BROWSER, endpoint, auth, public_key=public_key, server_key=server_key())
     Login.objects.filter(digest=address_digest(endpoint)).delete()
 
 
@@ -59,7 +57,8 @@ def register_apns(user: Any, token: str, *, sandbox: bool = False) -> None:
     """Registers an app on an Apple device by its hexadecimal device token. Pass ``sandbox=True`` if the app was
     installed by Xcode, and not by TestFlight or the App Store. Raises ValueError if the token is malformed.
 
-    Call it whenever the app starts: tokens change, and devices that stop registering are deleted."""
+    Call it whenever the app starts: tokens change, and devices that stop registering are deleted. A new password
+    stops the user's devices until they register again."""
     if not 32 <= len(token) <= 400 or not set(token.lower()) <= set("0123456789abcdef"):
         raise ValueError("a device token of APNs consists of hexadecimal digits")
     _register(user, Kind.APNS_SANDBOX if sandbox else Kind.APNS, token.lower())
@@ -121,19 +120,20 @@ def service_of(device: Device) -> str:
 def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:
     """Returns those of the devices with these primary keys that may receive notifications now, keyed by primary key.
 
-    It leaves out the devices of users who are inactive or have disabled notifications, and browsers whose login
-    has ended."""
+    It leaves out the devices of users who are inactive, deleted or have disabled notifications, those that were
+    registered with an earlier password, and browsers whose login has ended."""
     is_switched_off = Exists(SwitchedOff.objects.filter(user=OuterRef("user")))
     devices = on_primary(Device.objects).exclude(is_switched_off).in_bulk(set(keys))
     users = find_users({device.user for device in devices.values()})
+    _bind_to_passwords(devices.values(), users)
     ended = ended_logins(device.digest for device in devices.values() if device.kind == Kind.BROWSER)
 
     def is_deliverable(device: Device) -> bool:
         user = users.get(device.user)
         if user is not None and not user.is_active:
             reason = "the user is inactive"
-        elif device.kind == Kind.BROWSER and not _is_auth_hash_valid(user, device.session):
-            reason = "the password or SECRET_KEY has changed since it registered"
+        elif not _is_auth_hash_valid(user, device.session):
+            reason = "the user was deleted, or the password or SECRET_KEY has changed since it registered"
         elif device.digest in ended:
             reason = "its session has ended"
         else:
@@ -142,6 +142,14 @@ def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:
         return False
 
     return {key: device for key, device in devices.items() if is_deliverable(device)}
+
+
+def recipient_id(user: Any) -> str:
+    """Returns the id of a user, which may be given as such. Raises ValueError for None and for an anonymous user."""
+    user_id = id_of(user)
+    if user_id in ("", "None"):
+        raise ValueError(f"push notifications need a user with an id, not {user!r}: check that the user is signed in")
+    return user_id
 
 
 def auth_hash(user: Any | None) -> str:
@@ -154,6 +162,16 @@ def address_digest(address: str) -> str:
     return hashlib.sha256(address.encode()).hexdigest()
 
 
+def _bind_to_passwords(devices: Iterable[Device], users: Mapping[str, Any]) -> None:
+    """Records the present password for phones that release 0.10 or earlier has registered without one."""
+    phones = [device for device in devices if device.kind != Kind.BROWSER]
+    unbound = [phone for phone in phones if not phone.session and phone.user in users]
+    for phone in unbound:
+        phone.session = auth_hash(users[phone.user])
+    if unbound:
+        Device.objects.filter(session="").bulk_update(unbound, ["session"])
+
+
 def _is_auth_hash_valid(user: Any | None, stored: str) -> bool:
     """Returns whether the hash is that of the user's password, under SECRET_KEY or one of its fallbacks."""
     return stored == auth_hash(user) or (user is not None and stored in user.get_session_auth_fallback_hash())
@@ -161,12 +179,13 @@ def _is_auth_hash_valid(user: Any | None, stored: str) -> bool:
 
 def _register(user: Any, kind: Kind, address: str, auth: str = "", **keys: str) -> None:
     """Creates or updates the device, and deletes the user's oldest devices beyond ``MAX_DEVICES``. Raises
-    PermissionDenied if the device is registered with another ``auth``.
+    PermissionDenied if the device is registered with another ``auth``, and ValueError if the user is anonymous.
 
     A device belongs to the user who registered it last, because several people may share a phone."""
-    user_id = id_of(user)
+    user_id = recipient_id(user)
+    session = auth_hash(find_users([user_id]).get(user_id))
     now = time.time()
-    fields = {"user": user_id, "kind": kind, "address": address, "registered": now, **keys}
+    fields = {"user": user_id, "kind": kind, "address": address, "registered": now, "session": session, **keys}
     with atomic_for(Device):
         rows = Device.objects.select_for_update()
         device, is_new = rows.get_or_create(digest=address_digest(address), defaults={**fields, "auth": auth})

@@ -20,7 +20,7 @@ class Device(models.Model):
     kind = models.CharField(max_length=12, choices=Kind)
     address = models.TextField()  # APNs: the device token. FCM: the installation id or token. Browsers: the endpoint
     digest = models.CharField(max_length=64, unique=True)  # SHA-256 of the address, which is too long to index
-    public_key = models.CharField(max_length=100, blank=True)  # this and the next three: browsers only
+    public_key = models.CharField(max_length=100, blank=True)  # this and the next two: browsers only
     auth = models.CharField(max_length=50, blank=True)
     server_key = models.CharField(max_length=100, blank=True)  # the VAPID public key that it subscribed with
     session = models.CharField(max_length=64, blank=True)  # see ``devices.auth_hash``

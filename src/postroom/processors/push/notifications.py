@@ -20,8 +20,8 @@ from django.utils.http import urlsafe_base64_encode
 
 from postroom import queue_json_publish_many
 from postroom.processors.mailings import is_mailing
-from postroom.processors.users import id_of
 
+from .devices import recipient_id
 from .queues import MAX_SINGLE_USERS, Notification, Push, pushes
 
 __all__ = ["Notification", "push", "withdraw"]
@@ -49,8 +49,8 @@ def push(users: Any, notification: Notification) -> None:
     "New message", devices show only that text. Inside a transaction, the notification is sent only if it commits.
     The body is truncated further if the data needs its room.
 
-    Raises ValueError if the URL, the tag or the data is too long, or if the badge or the data is invalid, and what
-    ``queue_json_publish`` raises."""
+    Raises ValueError if a user is None or anonymous, if the URL, the tag or the data is too long, or if the badge or
+    the data is invalid, and what ``queue_json_publish`` raises."""
     _check_badge_and_data(notification)
     if len(notification.url.encode()) > MAX_URL_BYTES or len(notification.tag) > MAX_TAG_LENGTH:
         raise ValueError(f"url can have {MAX_URL_BYTES} bytes, and tag {MAX_TAG_LENGTH} characters")
@@ -107,7 +107,7 @@ def _publish(users: Any, identity: str, notification: Notification | None, has_t
     ``MAX_USERS_PER_EVENT``."""
     # ``request.user`` is a lazy object, which passes for an Iterable.
     several = isinstance(users, Iterable) and not isinstance(users, str) and not hasattr(users, "pk")
-    names = [id_of(user) for user in (users if several else [users])]
+    names = [recipient_id(user) for user in (users if several else [users])]
     groups = [names[start : start + MAX_USERS_PER_EVENT] for start in range(0, len(names), MAX_USERS_PER_EVENT)]
     is_bulk = len(names) > MAX_SINGLE_USERS
     events = [Push(group, identity, notification, has_tag, sent=time.time(), is_bulk=is_bulk) for group in groups]

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from django.contrib.auth import HASH_SESSION_KEY, login
-from django.contrib.auth.models import User
+from django.contrib.auth.models import AnonymousUser, User
 from django.core.exceptions import PermissionDenied
 from django.core.management import call_command
 from django.db import transaction
@@ -631,6 +631,52 @@ def test_a_notification_that_waits_is_for_its_user_only(
     meanwhile(user, subscription)
     assert postroom.drain().done == 1
     assert services.received == []
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("has_hash", [True, False], ids=["new phones", "phones of release 0.10"])
+@pytest.mark.parametrize("ending", ["new password", "deactivation", "deletion"])
+def test_phones_are_not_notified_after_access_has_ended(ending, has_hash, services, postroom):
+    user = User.objects.create(username="ada")
+    register_apns(user, IPHONE)
+    register_fcm(user.pk, ANDROID)
+    if not has_hash:
+        Device.objects.update(session="")
+    assert _is_notified(user, services, postroom)
+    if ending == "new password":
+        User.objects.update(password="new")
+    elif ending == "deactivation":
+        User.objects.update(is_active=False)
+    else:
+        User.objects.all().delete()
+    assert not _is_notified(user, services, postroom)
+
+
+@pytest.mark.medium
+def test_only_a_phone_that_registers_again_is_notified_after_a_new_password(services, postroom):
+    user = User.objects.create(username="ada")
+    register_apns(user, IPHONE)
+    register_fcm(user, ANDROID)
+    user.set_password("new")
+    user.save()
+    register_fcm(user, ANDROID)
+    assert _is_notified(user, services, postroom)
+    assert [delivery.address for delivery in services.received] == [ANDROID]
+
+
+@pytest.mark.parametrize("nobody", [None, AnonymousUser(), SimpleLazyObject(AnonymousUser)], ids=str)
+def test_an_anonymous_user_is_refused(nobody, services, postroom):
+    for call in (
+        lambda: register_apns(nobody, IPHONE),
+        lambda: register_fcm(nobody, ANDROID),
+        lambda: register_browser(nobody, services.subscription("ada")),
+        lambda: push(nobody, Notification("Hello")),
+        lambda: push([7, nobody], Notification("Hello")),
+        lambda: withdraw(nobody, "tag"),
+    ):
+        with pytest.raises(ValueError, match="need a user with an id"):
+            call()
+    assert (Device.objects.count(), postroom.published("push")) == (0, [])
 
 
 def test_old_devices_are_deleted(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
