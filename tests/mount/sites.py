@@ -1,4 +1,4 @@
-"""The same site in FastAPI and in Flask, for real web servers. The cookie ``who`` is its login."""
+"""The same site in FastAPI and in Flask, for real web servers. Its login is the cookie ``who``, or a bearer token."""
 
 from dataclasses import dataclass
 from typing import Annotated, Any
@@ -44,11 +44,11 @@ def mount_postroom(app: Any, user: Any) -> Any:
 
 
 def with_fastapi() -> Any:
-    from fastapi import Cookie, Depends, FastAPI, HTTPException
+    from fastapi import Cookie, Depends, FastAPI, Header, HTTPException
     from fastapi.responses import HTMLResponse
 
-    async def name(who: Annotated[str, Cookie()] = "") -> str:
-        return who
+    async def name(who: Annotated[str, Cookie()] = "", authorization: Annotated[str, Header()] = "") -> str:
+        return who or authorization.removeprefix("Bearer ")
 
     def current_user(who: Annotated[str, Depends(name)]) -> User:
         if who not in USERS:
@@ -69,7 +69,8 @@ def with_flask() -> Any:
     @app.before_request
     def log_in() -> None:
         flask.request.form.get("as the application's hooks may")
-        flask.g.user = USERS.get(flask.request.cookies.get("who", ""))
+        bearer = flask.request.headers.get("Authorization", "").removeprefix("Bearer ")
+        flask.g.user = USERS.get(flask.request.cookies.get("who") or bearer)
 
     return mount_postroom(app, lambda: flask.g.user or flask.redirect("/login"))
 

@@ -36,8 +36,10 @@ def off_the_loop(function: Callable[..., object], *arguments: object, **named: o
 
 
 def token_and_position(site: Site, who: str) -> tuple[str, str]:
-    with site.client(who) as client:
-        return client.get("/live/token").cookies["postroom_live"], client.get("/live/health").json()["position"]
+    """Returns a token for a client that has no cookies."""
+    with site.client() as client:
+        token = client.get("/live/token", headers={"Authorization": f"Bearer {who}"}).cookies["postroom_live"]
+        return token, client.get("/live/health").json()["position"]
 
 
 def receives_in_order(site: Site) -> None:
@@ -116,6 +118,39 @@ def test_a_page_receives_and_publishes_also_after_a_revocation(site: Site, brows
         page.wait_for_function("seen.publish.at(-1).state === 'accepted'")
         assert page.evaluate("seen.event").count(f"first {site.kind}") == 1
         assert not sockets
+
+
+@pytest.mark.medium
+def test_a_page_stops_after_a_sign_out(site: Site, browser: Browser) -> None:
+    with browser.new_context() as context:
+        context.set_default_timeout(TIMEOUT * 1000)
+        context.add_cookies([{"name": "who", "value": "root", "url": site.url}])
+        page = context.new_page()
+        page.goto(site.url)
+        page.wait_for_function("seen.state.at(-1) === 'connected'")
+        context.clear_cookies(name="who")
+        page.evaluate("dispatchEvent(new Event('online'))")  # begins the next stream at once
+        page.wait_for_function("seen.state.at(-1) === 'logged out'")
+
+
+@pytest.mark.medium
+def test_a_page_with_a_bearer_token_receives_and_publishes_until_it_signs_out(site: Site, browser: Browser) -> None:
+    with browser.new_context() as context:
+        context.set_default_timeout(TIMEOUT * 1000)
+        page = context.new_page()
+        page.goto(site.url)
+        page.evaluate("""async () => {
+          document.querySelector("[data-postroom-live]").remove();
+          window.who = "root";
+          const { join } = await import("/live/live.js");
+          window.joined = await join({ headers: () => (who ? { Authorization: `Bearer ${who}` } : {}) });
+          joined.publish("mounted_notes", { text: "hello" });
+        }""")
+        page.wait_for_function("seen.publish.at(-1).state === 'accepted'")
+        off_the_loop(send_event, f"bearer {site.kind}", to="user:1")
+        page.wait_for_function("kind => seen.event.includes(`bearer ${kind}`)", arg=site.kind)
+        page.evaluate("who = ''; dispatchEvent(new Event('online'))")
+        page.wait_for_function("seen.state.at(-1) === 'logged out'")
 
 
 def test_a_page_follows_the_scope_of_its_tag(site: Site, browser: Browser) -> None:

@@ -23,9 +23,19 @@ from django.utils.module_loading import import_string
 
 from postroom.errors import PostroomError, SettingsError
 from postroom.extend import Queue, settings_without_broker
-from postroom.live.grant import MEDIA_TYPE, Grant, Scope, cookie_path, from_another_host, parse_scope, with_scope
+from postroom.live.grant import (
+    LEASE,
+    MEDIA_TYPE,
+    Grant,
+    Scope,
+    cookie_path,
+    from_another_host,
+    parse_scope,
+    with_scope,
+)
 from postroom.live.page import position, queue_names, signing_secret
-from postroom.live.token import COOKIE, LIFETIME
+from postroom.live.send import audiences_with_ids
+from postroom.live.token import COOKIE
 
 from . import event_progress, scripts
 from .live_logins import SESSION, revoke_on_flush
@@ -128,7 +138,7 @@ def live_url() -> str:
 def _grant(request: HttpRequest, scope: Scope) -> Grant | None:
     """Returns what the user may do in this scope, or None if the user has no audience. Raises PostroomError."""
     since = getattr(request, "live_since", time.time())  # rights may have changed since the request began
-    names = list(with_scope(audiences(), scope)(request))
+    names = audiences_with_ids(with_scope(audiences(), scope)(request))
     if not names:
         return None
     user = user_of(request)
@@ -137,7 +147,7 @@ def _grant(request: HttpRequest, scope: Scope) -> Grant | None:
     if session is None:
         return Grant(signing_secret(), user, names, publish, since)
     name = session.get(SESSION, "") if user else _anonymous_name(session)
-    lifetime = session.get_expiry_age() if str(session.get(SESSION_KEY)) == user else LIFETIME
+    lifetime = session.get_expiry_age() if str(session.get(SESSION_KEY)) == user else LEASE
     return Grant(signing_secret(), user, names, publish, since, name, lifetime)
 
 
@@ -164,7 +174,7 @@ def _set_cookies(request: HttpRequest, response: HttpResponse, cookies: dict[str
         response.set_cookie(
             name,
             value,
-            max_age=int(LIFETIME),
+            max_age=int(LEASE),
             path=cookie_path(live_url()),
             domain=django_settings.SESSION_COOKIE_DOMAIN,
             secure=request.is_secure(),

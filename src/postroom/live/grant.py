@@ -13,11 +13,11 @@ from postroom.errors import PostroomError
 from postroom.extend import settings_without_broker
 
 from .page import rights
-from .token import COOKIE, LIFETIME, binding_cookie, issue
+from .token import COOKIE, binding_cookie, issue
 
 LEASE: Final = 300.0
-"""Seconds for which a page's token is valid. The application checks the login at each renewal, so this is the longest
-time by which the token can outlive its login."""
+"""Seconds for which a grant's tokens and cookies are valid. The application checks the user's rights at each renewal,
+so this is the longest time by which a token can outlive them."""
 
 MEDIA_TYPE: Final = "application/vnd.postroom.grant+json"
 """live.js asks for a grant with this type. Scripts of release 0.3 and earlier get only the rights."""
@@ -40,7 +40,8 @@ class Grant(Struct, frozen=True):
     queues: list[str]
     since: float
     session: str = ""
-    login_lasts: float = LIFETIME
+    login_lasts: float = LEASE
+    scope: Scope | None = None
 
     def __repr__(self) -> str:
         return f"<Grant for user {self.user!r}>"  # without the secret
@@ -49,28 +50,32 @@ class Grant(Struct, frozen=True):
     def rights(self) -> str:
         return rights(self.user, self.audiences, self.queues)
 
+    @property
+    def lease(self) -> float:
+        return min(LEASE, self.login_lasts)
+
     def options(self, bound: bool = True) -> dict[str, object]:
         """Returns the options for live.js. A ``bound`` token is valid only together with one of ``cookies``."""
-        lease = min(LEASE, self.login_lasts)
-        return {"user": self.user, "rights": self.rights, "token": self._token(lease, bound=bound), "lease": lease}
+        return {"user": self.user, "rights": self.rights, "token": self._token(bound=bound), "lease": self.lease}
 
     def cookies(self, shared: bool = True) -> dict[str, str]:
         """Returns the HttpOnly cookies to set. ``shared`` includes the token for the whole browser, which is used by
         clients that send none of their own, and by live servers of release 0.3 and earlier."""
         name, value = binding_cookie(self.secret, self.user, self.session)
-        cookies = {COOKIE: self._token(min(LIFETIME, self.login_lasts), bound=False)} if shared else {}
+        cookies = {COOKIE: self._token(bound=False)} if shared else {}
         return {**cookies, name: value}
 
-    def _token(self, lifetime: float, bound: bool) -> str:
+    def _token(self, *, bound: bool) -> str:
         return issue(
             self.secret,
             self.user,
             self.audiences,
-            lifetime=lifetime,
+            lifetime=self.lease,
             since=self.since,
             publish=self.queues,
             session=self.session,
             bound=bound,
+            scope=self.scope,
         )
 
 

@@ -25,7 +25,7 @@ from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, ConnectionKind, LiveClien
 from .from_browsers import RequestRefused
 from .revocations import TokenRevocations
 from .send import EVENTS
-from .token import COOKIE, BadToken, Claims, check
+from .token import BadToken, Claims, check, choose_token
 from .token_bucket import RateLimit
 from .window import REPEATS_WITHIN, PositionAhead, StreamEvent, Window
 
@@ -223,14 +223,12 @@ class Hub:
     def claims(
         self, token: str, authorization: str, cookie: Callable[[str], str | None], query: Container[str]
     ) -> Claims:
-        """Returns the claims of the page's own ``token``, or else of the bearer token in ``authorization``, or else
-        of the token in the cookie. Raises RequestRefused if the token is missing, invalid, expired or revoked."""
+        """Returns the claims of the token that ``choose_token`` chooses. Raises RequestRefused if it is missing,
+        invalid, expired or revoked."""
         if "legacy" in query:  # after a failed attempt, live.js tries whether the server knows only the cookie
             raise RequestRefused(503, "this server needs the page's own token")
-        kind, _, bearer = authorization.partition(" ")  # any other kind is for a proxy
-        token = token or (bearer if kind == "Bearer" else cookie(COOKIE) or "")
         try:
-            claims = check(self._secret, token, cookie)
+            claims = check(self._secret, choose_token(token, authorization, cookie), cookie)
         except BadToken as error:
             raise RequestRefused(401, str(error)) from None
         if reason := self._revocations.void(claims):

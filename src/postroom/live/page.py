@@ -14,7 +14,7 @@ from postroom.base.system.threads import call_with_timeout, start
 from postroom.errors import PostroomError, SettingsError
 from postroom.extend import Queue, Runtime, broker, current, find_queue, settings_without_broker
 
-from .send import EVENTS
+from .send import EVENTS, audiences_with_ids
 from .token import issue
 from .window import position_of
 
@@ -85,7 +85,7 @@ def token(
     HttpOnly.
 
     Args:
-        user: The user's id, or an empty string for somebody who is not logged in.
+        user: The user's id, or None or an empty string for somebody who is not logged in.
         audiences: The names of the audiences.
         since: When you began to read what the user may see, by ``time.time``; now by default.
         publish: The queues to which the user's browser may publish. They are also accepted in the position of
@@ -100,7 +100,9 @@ def token(
     if since is not None and not isinstance(since, int | float):
         return token(user, audiences, publish=since, session=session)
     queues = queue_names([publish] if isinstance(publish, str | Queue) else publish)
-    return issue(secret, getattr(user, "pk", user), audiences, since=since, publish=queues, session=session)
+    user_id = getattr(user, "pk", user)
+    name = "" if user_id is None else user_id
+    return issue(secret, name, audiences_with_ids(audiences), since=since, publish=queues, session=session)
 
 
 def signing_secret() -> str:

@@ -1,7 +1,8 @@
 """Which tokens were revoked. Every live server reads it from the same stream.
 
 With Django's sessions in signed cookies, the server cannot end a session, so a sign-out may take until the token
-expires. A mount's renewals are ordinary requests: if every request prolongs a session, exempt those below the mount.
+expires. Outside Flask, a mount's requests are ordinary ones: if every request prolongs a session, exempt those below
+the mount.
 """
 
 import asyncio

@@ -54,7 +54,8 @@ def send_event(
 
     Args:
         event: Any value that can be JSON, up to 64 KiB, such as a dict, a dataclass or a pydantic model.
-        to: One or more audiences, such as ``"user:7"`` or ``"channel:3"``.
+        to: One or more audiences, such as ``"user:7"`` or ``"channel:3"``. One whose id is missing, such as
+            ``"user:None"``, is refused.
         key: A browser that reconnects may skip this event if a later one has the same key and audiences.
         event_id: Your own id. If you send the event again after ``PublishUnknown``, it arrives once.
     """
@@ -93,21 +94,23 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
     """
     if connection is None:
         refuse_on_a_loop("revoke", "asyncio.to_thread(revoke, …)")
-    bodies = [_codec(str).encode(REVOKED, name) for name in names_to_revoke(user)]
-    send_messages(
-        REVOKED,
-        [Message(new_id(), body, {}, time.time()) for body in bodies],
-        0,
-        outbox=outbox,
-        using=using,
-        connection=connection,
-    )
+    send_messages(REVOKED, _revocations([user]), 0, outbox=outbox, using=using, connection=connection)
+
+
+def revoke_users(users: Iterable[object]) -> None:
+    """Revokes, as ``revoke`` does, the tokens of many users with one publish."""
+    send_messages(REVOKED, _revocations(users))
 
 
 def revoke_session(user: object, session: str) -> None:
     """Revokes, as ``revoke`` does, only the tokens that were issued for this session."""
     bodies = [_codec(list).encode(REVOKED, [name, session]) for name in names_to_revoke(user)]
     send_messages(REVOKED, [Message(new_id(), body, {}, time.time()) for body in bodies])
+
+
+def _revocations(users: Iterable[object]) -> list[Message]:
+    bodies = [_codec(str).encode(REVOKED, name) for user in users for name in names_to_revoke(user)]
+    return [Message(new_id(), body, {}, time.time()) for body in bodies]
 
 
 def message_of(event: Any, to: str | Iterable[str], key: str | None = None, event_id: str | None = None) -> Message:
@@ -159,6 +162,22 @@ def check_audiences(audiences: Sequence[str]) -> None:
                 f"{audience[:140]!r} cannot name an audience: write 1 to {MAX_AUDIENCE_LENGTH} printable characters"
                 ' without spaces, such as "channel:3"'
             )
+        if _lacks_id(audience):
+            raise PostroomError(
+                f"{audience!r} cannot name an audience, because its id is None, and all anonymous visitors would "
+                "share it: check for None before you send the event"
+            )
+
+
+def audiences_with_ids(audiences: Iterable[str]) -> list[str]:
+    """Returns the audiences without those such as ``user:None``, so that an anonymous visitor keeps only the public
+    ones. ``audiences`` may also be a single name."""
+    names = [audiences] if isinstance(audiences, str) else audiences
+    return [name for name in names if not _lacks_id(name)]
+
+
+def _lacks_id(audience: str) -> bool:
+    return "None" in audience.split(":")[1:]
 
 
 @cache

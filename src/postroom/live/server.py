@@ -5,7 +5,8 @@ neither, long polling with plain requests. Clients publish over the WebSocket, o
 
 Tabs with the same scope and audiences share a connection. Without WebSockets, over HTTP/1.1, three scopes keep a
 request open and further ones poll. An application's own ``EventSource`` uses the cookie with the audiences of the
-browser's latest page, which lasts an hour; it should reload the page when its ``readyState`` is 2.
+browser's latest page, which lasts five minutes. When its ``readyState`` is 2, it should fetch the URL for tokens,
+which renews the cookie, and connect again.
 
 To try a page on a phone, listen on the network's address (``--listen 192.168.1.5:8001``), as the web server must.
 """

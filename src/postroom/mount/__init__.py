@@ -14,7 +14,7 @@ from postroom.errors import PostroomError
 
 from .dashboard import Dashboard
 from .live import Live
-from .route import HttpRoute
+from .route import Guard, HttpRoute
 
 __all__ = ["mount_dashboard", "mount_live"]
 
@@ -70,7 +70,8 @@ def mount_live(
 ) -> App:
     """Serves live events below ``prefix``, such as ``"/live"``, with the browser's script and its tokens.
 
-    ``app``, ``prefix``, ``user`` and the result are those of ``mount_dashboard``.
+    ``app``, ``prefix``, ``user`` and the result are those of ``mount_dashboard``. ``user``, ``audiences`` and
+    ``queues`` are called for each token, and again whenever a browser polls, opens a stream or publishes.
 
     Args:
         audiences: ``audiences(user)`` returns the names of the audiences that the user may listen to.
@@ -83,9 +84,9 @@ def mount_live(
     """
     live = Live(audiences, queues, secret)
     prefix = _validate_prefix(prefix)
-    return cast(
-        App, _mount(app, [HttpRoute(prefix, "token", live.token, user), HttpRoute(prefix, None, live.answer, None)])
-    )
+    guard = Guard(user, live.needs_user, live.is_still_granted)
+    routes = [HttpRoute(prefix, "token", live.token, user), HttpRoute(prefix, None, live.answer, None, guard)]
+    return cast(App, _mount(app, routes))
 
 
 def _validate_prefix(prefix: str) -> str:

@@ -8,14 +8,16 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Final
 
+from msgspec.structs import replace
 from starlette import requests, responses
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.exceptions import HTTPException
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from postroom.base.system.libraries import imported
 
-from .route import MAX_BODY, METHODS, HttpRoute, Request, Response
+from .route import MAX_BODY, METHODS, Guard, HttpRoute, Request, Response
 
 SLOWEST_READ: Final = 20.0
 """Seconds in which a browser must read a piece of a stream."""
@@ -101,7 +103,43 @@ async def _answer(route: HttpRoute, request: requests.Request, began: float, use
         user=user,
         wait_for=lambda result: asyncio.run_coroutine_threadsafe(awaited(result), loop).result(),
     )
+    guard = route.guard
+    if guard is not None and guard.applies(route_request) and not await _is_admitted(guard, request, route_request):
+        return _AsgiResponse(guard.refusal())
     return _AsgiResponse(await asyncio.wrap_future(route.answer(route_request)))
+
+
+async def _is_admitted(guard: Guard, request: requests.Request, route_request: Request) -> bool:
+    """Asks the guard about the request's user. FastAPI resolves the user in a route whose response is discarded,
+    because it keeps dependencies such as a database session open until the response ends, which may be a stream."""
+    is_admitted = False
+
+    async def ask(user: Any) -> None:
+        nonlocal is_admitted
+        is_admitted = await run_in_threadpool(guard.admits, replace(route_request, user=user, context=copy_context()))
+
+    app = request.app
+    fastapi = imported("fastapi")
+    if fastapi is None or not isinstance(app, fastapi.FastAPI):
+        with suppress(HTTPException):
+            await ask(await _user(guard.user, request))
+        return is_admitted
+    dependency = fastapi.Depends(guard.user)
+
+    async def endpoint(user: Any = dependency) -> None:
+        await ask(user)
+
+    async def receive() -> Message:
+        return {"type": "http.request", "body": route_request.body}
+
+    async def discard(_: Message) -> None:
+        pass
+
+    route = fastapi.routing.APIRoute(
+        "/", endpoint, methods=METHODS, dependencies=app.router.dependencies, dependency_overrides_provider=app
+    )
+    await route.handle(dict(request.scope), receive, discard)
+    return is_admitted
 
 
 async def _body(request: requests.Request) -> bytes:

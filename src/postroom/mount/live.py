@@ -17,6 +17,9 @@ from .route import Request, Response, plain
 from .users import id_of, logged_in
 
 if TYPE_CHECKING:
+    from postroom.live.grant import Grant, Scope
+    from postroom.live.token import Claims
+
     from .live_server import MountedServer
 
 
@@ -62,10 +65,56 @@ class Live:
                 self._running = current_setup, server
         return server.answer(request)
 
+    def needs_user(self, request: Request) -> bool:
+        """Returns whether the request uses a token that is valid only as long as ``is_still_granted`` holds."""
+        claims = None if request.path in ("/live.js", "/health") else self._claims(request)
+        return claims is not None and claims.scope is not None
+
+    def is_still_granted(self, request: Request) -> bool:
+        """Returns whether the request's user is that of its token, and still has all the token's rights."""
+        from postroom.live.token import own_audience
+        from postroom.live.users import UserFields
+
+        claims = self._claims(request)
+        if claims is None or request.call(UserFields(request.user).id) != claims.user:
+            return False
+        grant = self._grant(request, claims.scope or {})
+        if grant is None:
+            return False
+        audiences = {*grant.audiences, own_audience(grant.user)}
+        return audiences.issuperset(claims.audiences) and set(grant.queues).issuperset(claims.queues)
+
+    def _claims(self, request: Request) -> "Claims | None":
+        """Returns the claims of the request's token, or None if it has no valid one, which the server then says."""
+        from postroom.live.token import HEADER, BadToken, check, choose_token
+
+        page_token = request.headers.get(HEADER.lower(), "")
+        token = choose_token(page_token, request.headers.get("authorization", ""), request.cookie)
+        try:
+            return check(self._secret(), token, request.cookie)
+        except BadToken:
+            return None
+
+    def _grant(self, request: Request, scope: "Scope") -> "Grant | None":
+        """Returns what the user may do in this scope, or None if the user is not logged in or has no audience."""
+        from postroom.live.grant import Grant, with_scope
+        from postroom.live.page import queue_names
+        from postroom.live.send import audiences_with_ids
+
+        if not request.call(logged_in, request.user):
+            return None
+        names = audiences_with_ids(_call_for_list(request, with_scope(self._audiences, scope)))
+        if not names:
+            return None
+        queues = queue_names(_call_for_list(request, self._queues))
+        user_id = request.call(id_of, request.user)
+        checked_scope = scope if _repeats_login(request) else None
+        return Grant(self._secret(), user_id, names, queues, request.began, scope=checked_scope)
+
     def _token(self, request: Request) -> Response:
-        from postroom.live.grant import MEDIA_TYPE, Grant, cookie_path, from_another_host, parse_scope, with_scope
-        from postroom.live.page import position, queue_names
-        from postroom.live.token import COOKIE, LIFETIME
+        from postroom.live.grant import LEASE, MEDIA_TYPE, cookie_path, parse_scope
+        from postroom.live.page import position
+        from postroom.live.token import COOKIE
 
         try:
             scope = parse_scope(request.parameters().get("scope", ""))
@@ -73,24 +122,20 @@ class Live:
             return plain(400, str(error))
         url, transport = self._server_for(request)
         path = cookie_path(url)
-        names = request.call(logged_in, request.user) and _call_for_list(request, with_scope(self._audiences, scope))
-        if not names:
+        grant = self._grant(request, scope)
+        if grant is None:
             deleted = [] if scope else [request.set_cookie(COOKIE, "", path, "Max-Age=0")]
             return plain(403, "You receive no live events.", *deleted)
-        queues = queue_names(_call_for_list(request, self._queues))
-        grant = Grant(self._secret(), request.call(id_of, request.user), names, queues, request.began)
         since = position()
         headers = [("Cache-Control", "no-store"), ("Postroom-Position", since)]
         for name, value in grant.cookies(shared=not scope).items():
-            headers.append(request.set_cookie(name, value, path, f"Max-Age={LIFETIME:.0f}"))
+            headers.append(request.set_cookie(name, value, path, f"Max-Age={LEASE:.0f}"))
         server = {"url": quote(url, "/:[]"), "transport": transport}
         # Release 0.3 answers with this text, and scripts compare all of it to notice a change of rights.
         rights = msgspec.json.encode({**server, "user": grant.user, "rights": grant.rights})
         if MEDIA_TYPE not in request.headers.get("accept", ""):
             return Response(200, [*headers, ("Content-Type", "application/json")], rights)
-        origin = request.headers.get("origin", "")
-        host = request.headers.get("host", "")
-        options = grant.options(bound=not from_another_host(request.method, origin, host))
+        options = grant.options(bound=not _is_from_another_host(request))
         body = msgspec.json.encode({**server, **options, "rights": rights.decode(), "since": since})
         return Response(200, [*headers, ("Content-Type", MEDIA_TYPE)], body)
 
@@ -114,6 +159,23 @@ def _script() -> Response:
     from postroom.live.hub import script
 
     return Response(200, *script())
+
+
+def _repeats_login(request: Request) -> bool:
+    """Returns whether the client's later requests will carry its login too. Browsers repeat cookies by themselves,
+    and live.js says that it repeats its headers. But an ``EventSource`` cannot send a bearer token, and a page on
+    another host may have no cookies."""
+    if "repeats_headers" in request.parameters():
+        return True
+    if request.headers.get("authorization", "").lower().startswith("bearer "):
+        return False
+    return bool(request.headers.get("cookie")) or not _is_from_another_host(request)
+
+
+def _is_from_another_host(request: Request) -> bool:
+    from postroom.live.grant import from_another_host
+
+    return from_another_host(request.method, request.headers.get("origin", ""), request.headers.get("host", ""))
 
 
 def _call_for_list(request: Request, function: Callable[[Any], Any]) -> list[Any]:

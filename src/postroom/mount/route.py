@@ -74,6 +74,19 @@ class Response(Struct):
     stream: AsyncIterator[bytes] | None = None
 
 
+class Guard(Struct, frozen=True):
+    """Checks the user of only some requests. If it ``applies`` to a request, the application's function ``user`` is
+    called, and ``admits`` gets the request with the result. ``admits`` may block, and ``applies`` does not."""
+
+    user: Callable[..., Any]
+    applies: Callable[[Request], bool]
+    admits: Callable[[Request], bool]
+
+    def refusal(self) -> Response:
+        """Returns the response at which live.js asks for a new token. A redirect to a login would confuse it."""
+        return plain(410, "The login or the rights of this token have ended.")
+
+
 class HttpRoute(Struct, frozen=True):
     """Answers the requests for ``path`` below ``prefix``, or for all paths there if that is None. ``answer`` does not
     block: the work is done on another thread. ``user`` is the application's function, if the route needs a login."""
@@ -82,6 +95,7 @@ class HttpRoute(Struct, frozen=True):
     path: str | None
     answer: Callable[[Request], Future[Response]]
     user: Callable[..., Any] | None
+    guard: Guard | None = None
 
 
 def plain(status: int, text: str, *headers: tuple[str, str]) -> Response:

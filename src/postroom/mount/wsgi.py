@@ -1,11 +1,13 @@
 """Adds routes in front of a WSGI application."""
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
 from http import HTTPStatus
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+from msgspec.structs import replace
 
 from .route import MAX_BODY, METHODS, HttpRoute, Request, Response, plain
 
@@ -24,7 +26,7 @@ def add_to_wsgi(app: WSGIApplication, routes: Sequence[HttpRoute]) -> WSGIApplic
         if callable(user):
             return user(environ, start_response)  # type: ignore[no-any-return]
         if environ["REQUEST_METHOD"] in METHODS:
-            response = answer(route, environ, began, user, _body(environ))
+            response = answer(route, environ, began, user, _body(environ), lambda function: function(environ))
         else:
             response = plain(405, "This method is not allowed.", ("Allow", ", ".join(METHODS)))
         status = f"{response.status} {HTTPStatus(response.status).phrase}"
@@ -34,9 +36,11 @@ def add_to_wsgi(app: WSGIApplication, routes: Sequence[HttpRoute]) -> WSGIApplic
     return both
 
 
-def answer(route: HttpRoute, environ: WSGIEnvironment, began: float, user: Any, body: bytes) -> Response:
+def answer(
+    route: HttpRoute, environ: WSGIEnvironment, began: float, user: Any, body: bytes, read_user: Callable[[Any], Any]
+) -> Response:
     """Passes a WSGI request to the route, and waits for and returns its response. ``began`` is the time before
-    ``user`` was read."""
+    ``user`` was read. ``read_user`` calls the application's function for the route's guard."""
     request = Request(
         method=environ["REQUEST_METHOD"],
         base=_text(environ.get("SCRIPT_NAME", "")).rstrip("/") + route.prefix,
@@ -53,6 +57,11 @@ def answer(route: HttpRoute, environ: WSGIEnvironment, began: float, user: Any, 
         began=began,
         user=user,
     )
+    guard = route.guard
+    if guard is not None and guard.applies(request):
+        request = replace(request, user=read_user(guard.user), context=copy_context())
+        if not guard.admits(request):
+            return guard.refusal()
     return route.answer(request).result()
 
 

@@ -10,7 +10,7 @@ export interface JoinOptions {
   scope?: Record<string, string | number>;
   /** The position from before the page's data was read. */
   since?: string;
-  /** Returns the headers for each request to `renew`, if the login is not in a cookie. */
+  /** Returns the headers for each request to `renew` and to `mount_live`, if the login is not in a cookie. */
   headers?: () => HeadersInit | Promise<HeadersInit>;
   /** Where events are dispatched. The default is the document. */
   target?: EventTarget;

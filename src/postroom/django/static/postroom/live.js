@@ -32,6 +32,7 @@
  *   element that connects the page
  * @typedef {{ id: string, event?: unknown, events?: { id: string, event: unknown }[], reload?: true }} Message
  * @typedef {import("./live.js").State} State
+ * @typedef {{ token?: string, headers?: Options["headers"] }} Credentials what a request to the live server carries
  * @typedef {{ since: string, message: Message }} Received what came after this position
  * @typedef {{ status: number, error?: string }} Answer to an event that was published
  *
@@ -105,6 +106,8 @@ function open(options, granted) {
   const scoped = scope.length > 0;
   const renew = options.renew ? new URL(options.renew, document.baseURI) : undefined;
   if (scoped) renew?.searchParams.set("scope", JSON.stringify(Object.fromEntries(scope)));
+  if (headers) renew?.searchParams.set("repeats_headers", "");
+  let mounted = false; // the application serves the events itself, and checks the login at each request
   let address = options.url === undefined ? "" : serverAddress(options.url, location, scoped);
   let needsToken = !address || (scoped && !token);
   let legacy = false; // this attempt uses the cookie, as live servers of release 0.3 and earlier need it
@@ -143,10 +146,13 @@ function open(options, granted) {
     else tabs.share({ state }); // a message says that it is connected again
   };
 
+  /** @returns {Credentials} */
+  const credentials = () => ({ token: legacy ? undefined : token, headers: mounted ? headers : undefined });
+
   /** Sends an event, and returns the answer; nothing if the connection is lost. @param {string} text */
   const ask = async (text) => {
     if (needsToken) return undefined;
-    if (socket?.readyState !== 1) return post(address, legacy ? undefined : token, text); // it is not open
+    if (socket?.readyState !== 1) return post(address, credentials(), text); // it is not open
     const late = setTimeout(() => connection.abort(), UNANSWERED);
     unanswered = new Promise((resolve) => {
       answered = resolve;
@@ -256,6 +262,7 @@ function open(options, granted) {
       position ||= grant.since ?? "";
     }
     token = grant.token;
+    mounted = rank(grant.transport) > 0;
     lease = grant.lease ?? lease;
     needsToken = legacy = false;
     refusals = 0;
@@ -333,10 +340,9 @@ function open(options, granted) {
           if (!("status" in message)) tabs.received({ since: position, message });
           receive(message);
         };
-        const sent = legacy ? undefined : token;
         let pause;
         try {
-          pause = await TRANSPORTS[chosen](at, sent, connection.signal, listen, (opened) => (socket = opened));
+          pause = await TRANSPORTS[chosen](at, credentials(), connection.signal, listen, (opened) => (socket = opened));
         } finally {
           alive.stop();
           interrupted = connection.signal.aborted;
@@ -701,8 +707,7 @@ function scheduleReload(due) {
 async function askForGrant(address, ownHeaders, joining) {
   try {
     const signal = AbortSignal.timeout(SILENT);
-    const late = new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
-    const headers = new Headers(await Promise.race([late, (async () => ownHeaders?.())()]));
+    const headers = await headersOf({ headers: ownHeaders }, signal);
     headers.append("Accept", `${GRANT}, */*`);
     const response = await fetch(address, { headers, signal, credentials: "include", cache: "no-store", redirect: "manual" });
     if (!response.ok) return response.status >= 500 || [408, 429].includes(response.status) ? undefined : null;
@@ -733,11 +738,11 @@ function watchdog(dead, first = SILENT) {
 /**
  * Each transport ends with its connection.
  *
- * @param {URL} address @param {string | undefined} token @param {AbortSignal} signal
+ * @param {URL} address @param {Credentials} credentials @param {AbortSignal} signal
  * @param {(message: Message | Answer) => void} receive
  * @param {(socket: WebSocket) => void} opened
  */
-function overWebSocket(address, token, signal, receive, opened) {
+function overWebSocket(address, { token }, signal, receive, opened) {
   const at = new URL(address);
   at.protocol = at.protocol.replace("http", "ws");
   return new Promise((resolve, reject) => {
@@ -757,11 +762,11 @@ function overWebSocket(address, token, signal, receive, opened) {
 }
 
 /**
- * @param {URL} address @param {string | undefined} token @param {AbortSignal} signal
+ * @param {URL} address @param {Credentials} credentials @param {AbortSignal} signal
  * @param {(message: Message) => void} receive
  */
-async function overStream(address, token, signal, receive) {
-  const response = await ask(address, token, signal, "text/event-stream");
+async function overStream(address, credentials, signal, receive) {
+  const response = await ask(address, credentials, signal, "text/event-stream");
   const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body).getReader();
   const decoder = new TextDecoder();
   let text = "";
@@ -783,36 +788,43 @@ async function overStream(address, token, signal, receive) {
 /**
  * Returns the ms until the next poll, which a server asks for if it cannot let a request wait.
  *
- * @param {URL} address @param {string | undefined} token @param {AbortSignal} signal
+ * @param {URL} address @param {Credentials} credentials @param {AbortSignal} signal
  * @param {(message: Message) => void} receive
  */
-async function overPolling(address, token, signal, receive) {
-  const response = await ask(address, token, signal, "application/json");
+async function overPolling(address, credentials, signal, receive) {
+  const response = await ask(address, credentials, signal, "application/json");
   receive(await response.json());
   return 1000 * Number(response.headers.get("Postroom-Pause"));
 }
 
-/** @param {URL} address @param {string | undefined} token @param {AbortSignal} signal @param {string} accept */
-async function ask(address, token, signal, accept) {
-  const headers = { Accept: accept, ...tokenHeader(token) };
+/** @param {URL} address @param {Credentials} credentials @param {AbortSignal} signal @param {string} accept */
+async function ask(address, credentials, signal, accept) {
+  const headers = await headersOf(credentials, signal);
+  headers.set("Accept", accept);
   const response = await fetch(address, { signal, headers, credentials: "include", cache: "no-store" });
   if (response.status === 401 || response.status === 410) throw new Unauthorized(response.status);
   if (!response.ok) throw new Error(`the live server answered ${response.status}`);
   return response;
 }
 
-/** @param {string | undefined} token @returns {Record<string, string>} */
-const tokenHeader = (token) => (token ? { "Postroom-Token": token } : {});
+/** @param {Credentials} credentials @param {AbortSignal} signal ends the wait for the application's headers */
+async function headersOf({ token, headers: ownHeaders }, signal) {
+  const late = new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+  const headers = new Headers(await Promise.race([late, (async () => ownHeaders?.())()]));
+  if (token) headers.set("Postroom-Token", token);
+  return headers;
+}
 
 /**
  * Publishes an event where there is no WebSocket.
  *
- * @param {string} address @param {string | undefined} token @param {string} body @returns {Promise<Answer | undefined>}
+ * @param {string} address @param {Credentials} credentials @param {string} body @returns {Promise<Answer | undefined>}
  */
-async function post(address, token, body) {
-  const headers = tokenHeader(token);
-  const options = { method: "POST", body, headers, credentials: "include", signal: AbortSignal.timeout(UNANSWERED) };
-  const response = await fetch(address, /** @type {RequestInit} */ (options)).catch(() => undefined);
+async function post(address, credentials, body) {
+  const signal = AbortSignal.timeout(UNANSWERED);
+  const response = await headersOf(credentials, signal)
+    .then((headers) => fetch(address, { method: "POST", body, headers, credentials: "include", signal }))
+    .catch(() => undefined);
   return response && { status: response.status, error: (await response.json().catch(() => ({}))).error };
 }
 
