@@ -29,6 +29,7 @@ SHARED_NODE = pytest.StashKey[rabbit.RabbitNode]()
 
 def pytest_configure(config: pytest.Config) -> None:
     os.environ["PATH"] += f"{os.pathsep}/usr/sbin"  # Debian keeps servers there, but only root's PATH has it
+    os.environ["POSTROOM_TEST_ALLOWED_BROKER"] = "*"  # these tests start brokers of their own
     config.pluginmanager.register(collection)
     config.pluginmanager.register(simulated)
 

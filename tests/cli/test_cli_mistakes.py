@@ -86,15 +86,6 @@ def test_without_application_and_broker_it_says_what_to_name(local: Project) -> 
     assert not list(local.folder.glob("*.db"))
 
 
-def test_a_new_file_that_nobody_has_named_is_named(local: Project) -> None:
-    """It may be the wrong folder, or a variable that is set only where the application runs."""
-    del local.environment["POSTROOM_BROKER"]
-    file = local.folder / "postroom.db"
-    result = local.command("publish", local.idle, "1")
-    assert result.err == f"postroom: no setting names the broker, so this command uses the new file {file}\n"
-    assert local.ok("publish", local.idle, "1")
-
-
 @pytest.mark.medium
 def test_a_closed_pipe_is_not_an_error(local: Project) -> None:
     local.ok("publish", local.invites, stdin='{"email":"x","team":1}\n' * 3000)

@@ -149,7 +149,7 @@ def test_only_a_broker_of_the_test_may_be_used(settings, tmp_path):
         assert broker().file == tmp_path / "own.db"
     for overridden in (settings.POSTROOM | {"RELEASE": "test"}, {}):
         settings.POSTROOM = overridden
-        with pytest.raises(SettingsError, match="this test would use the broker of the settings"):
+        with pytest.raises(SettingsError, match="the application's real broker"):
             broker()
 
 def test_the_rate_of_mails(settings):
@@ -199,7 +199,6 @@ def test_a_test_that_enqueues_nothing_needs_no_broker(tmp_path: Path, runner: st
     assert result.returncode == 0, output
     assert "3 passed" in output or "Ran 3 tests" in output
     assert "revoked.stream" not in output
-    assert "A test enqueued a job" not in output
     assert not (tmp_path / "real.db").exists()
 
 

@@ -92,6 +92,7 @@ def started(project: DjangoProject, server: DatabaseServer | None = None) -> Ite
     with contextlib.ExitStack() as stack:
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="postroom-checks-")))
         env = environment(PROJECT_DATA=str(data), PROJECT_APPS=project.apps, CHAT_DIR=str(data))
+        env["POSTROOM_TEST_ALLOWED_BROKER"] = "*" if project is APIS else f"sqlite:///{data}/tmp/*"
         if server is not None:
             databases = {alias: stack.enter_context(_database(server)) for alias in ("default", "other")}
             env["PROJECT_DATABASES"] = json.dumps(databases)

@@ -27,7 +27,6 @@ from shop import note
 """
 EAGER = "postroom_eager = true"
 IN_MEMORY = "usefixtures = postroom"
-WARNING = "A test enqueued a job for the real broker"
 SCOPES = ("session", "package", "module", "class", "function")
 PYTEST = ("pytest", "-p", "postroom.testing.plugin", "-W", "error")
 
@@ -150,20 +149,7 @@ class TestLazy(TestEager):
     assert not (tmp_path / "real.db").exists()
 
 
-@pytest.mark.medium
-@pytest.mark.parametrize(("ini", "count"), [("", 1), ("    ignore:A test enqueued a job", 0)])
-def test_a_suite_on_the_real_broker_passes_with_one_warning(tmp_path: Path, ini: str, count: int) -> None:
-    tests = """
-@pytest.mark.parametrize("word", "ab")
-def test_it(word, recwarn):
-    note.enqueue(word)
-    assert not recwarn
-"""
-    command = ("pytest", "-p", "postroom.testing.plugin")
-    output = run_suite(tmp_path, tests, f"filterwarnings =\n    error\n{ini}", command)
-    assert output.count(WARNING) == output.count("2 passed, 1 warning") == count
-
-
+ALLOWED = 'import os\nos.environ["POSTROOM_TEST_ALLOWED_BROKER"] = "sqlite:///real.db"\n'
 WORKER = '[sys.executable, "-m", "postroom", "worker", "--app", "shop", "--until-empty"]'
 
 
@@ -172,7 +158,7 @@ WORKER = '[sys.executable, "-m", "postroom", "worker", "--app", "shop", "--until
     ("ini", "opt_out"),
     [(EAGER, "pytestmark = pytest.mark.postroom_eager(False)"), (IN_MEMORY, "@pytest.fixture\ndef postroom(): pass")],
 )
-def test_a_module_that_opts_out_keeps_the_real_broker(tmp_path: Path, ini: str, opt_out: str) -> None:
+def test_a_module_that_opts_out_keeps_the_allowed_broker(tmp_path: Path, ini: str, opt_out: str) -> None:
     tests = f"""
 {opt_out}
 
@@ -185,12 +171,12 @@ def test_it(user):
     assert not Path("notes").read_text()
     subprocess.run({WORKER}, check=True)
 """
-    run_suite(tmp_path, "from pathlib import Path\n" + tests, ini)
+    run_suite(tmp_path, ALLOWED + "from pathlib import Path\n" + tests, ini)
     assert sorted(notes(tmp_path)) == ["fixture", "test"]
 
 
 @pytest.mark.slow
-def test_the_processes_of_a_wider_fixture_keep_the_real_broker(tmp_path: Path) -> None:
+def test_the_processes_of_a_wider_fixture_keep_the_allowed_broker(tmp_path: Path) -> None:
     tests = f"""
 @pytest.fixture(scope="session")
 def servers():
@@ -202,5 +188,5 @@ def servers():
 def test_it(servers):
     assert b"drain()" in subprocess.run({WORKER}, capture_output=True).stderr
 """
-    run_suite(tmp_path, tests, IN_MEMORY)
+    run_suite(tmp_path, ALLOWED + tests, IN_MEMORY)
     assert notes(tmp_path) == ["child"]

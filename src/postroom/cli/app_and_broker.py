@@ -27,8 +27,6 @@ def settings_for(args: Any) -> Settings:
     extend_python_path()
     runtime.override(app=args.app, broker=args.broker)
     configuration = runtime.current().configuration
-    if getattr(args, "verb", "") != "doctor":  # which lists them among its findings
-        configuration.warn_of_unknown_variables()
     if configuration.awaits_database():
         return Settings(app=configuration.app())  # the others are checked after the import
     current = runtime.settings()
@@ -119,16 +117,17 @@ def _calls_configure(place: Path) -> bool:
 
 def _check_file(file: Path, current: Settings) -> None:
     """Raises PostroomError if the SQLite file is missing and no application is named, so that a typo does not create
-    an empty database. Prints the path of a default file that is new, or on a terminal if no application is named,
-    because the application may use another."""
+    an empty database. Prints the path of the default file on a terminal if no application is named, because the
+    application may use another."""
+    if current.app is not None:
+        return
     by_default = current.sources["broker"] == "default"
-    if not file.exists() and current.app is None:
+    if not file.exists():
         if by_default:
             raise PostroomError(
                 "which broker? There is no postroom.db in this folder. Name the application with --app MODULE (or "
                 "POSTROOM_APP), or the broker with --broker URL (or POSTROOM_BROKER)"
             )
         raise PostroomError(f"there is no file {file}: correct the broker's URL, or name the application with --app")
-    if by_default and (not file.exists() or (current.app is None and sys.stderr.isatty())):
-        new = "" if file.exists() else "new "
-        show(f"postroom: no setting names the broker, so this command uses the {new}file {file}", file=sys.stderr)
+    if by_default and sys.stderr.isatty():
+        show(f"postroom: no setting names the broker, so this command uses the file {file}", file=sys.stderr)

@@ -47,6 +47,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
+    runtime.current().checks_former_files = False
     target = broker_for(args)
     if args.from_celery:
         _from_celery(target, args)

@@ -6,7 +6,7 @@ from typing import Any
 
 from django.db import Error
 
-from postroom.extensions.django_guard import in_test_environment
+from postroom.base.system.suites import in_test_environment
 
 log = logging.getLogger("postroom")
 

@@ -16,11 +16,11 @@ from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
 from postroom.base.databases.connections import ConnectionTarget
+from postroom.base.system.suites import is_test_run
 from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.url import in_namespace
 from postroom.errors import BrokerError, SettingsError
 from postroom.extend import Transactions, current, new_broker, settings
-from postroom.extensions.django_guard import in_a_test
 
 if TYPE_CHECKING:
     from postroom.extend import Broker
@@ -190,7 +190,7 @@ def _is_test_database(using: str) -> bool:
     database = connections[using].settings_dict
     name = str(database["NAME"])
     configured = _names.get(using)
-    if not in_a_test() or configured is None or name == configured:
+    if not is_test_run() or configured is None or name == configured:
         return False
     for_tests = database["TEST"]["NAME"] or TEST_DATABASE_PREFIX + configured
     return re.fullmatch(rf"{re.escape(for_tests)}(_\d+)?", name) is not None

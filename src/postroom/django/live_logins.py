@@ -14,9 +14,9 @@ from django.contrib.auth.signals import user_logged_in, user_logged_out
 from django.db import DatabaseError, transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save, pre_delete, pre_save
 
+from postroom.base.system.suites import in_test_environment
 from postroom.errors import PostroomError, SettingsError, Unsupported
 from postroom.extend import broker, settings_without_broker
-from postroom.extensions.django_guard import in_test_environment
 from postroom.live.send import revoke_session, revoke_users
 
 if TYPE_CHECKING:

@@ -31,7 +31,8 @@ def take_settings(database: ApplicationDatabase | None = None) -> None:
     given = _read_settings()
     if not _overrides:
         _project_brokers.add(str(given.get("BROKER")))
-    current().configuration.use(given, base_dir(given), _source_of(given), database)
+    folder, former_folders = base_dir(given)
+    current().configuration.use(given, folder, _source_of(given), database, former_dirs=former_folders)
 
 
 def follow_override(setting: str, enter: bool = True, **_: object) -> None:

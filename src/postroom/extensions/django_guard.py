@@ -1,5 +1,4 @@
-"""Refuses the broker in a Django project that lacks the app ``postroom.django``, or whose test would use the real
-one.
+"""Refuses the broker in a Django project that lacks the app ``postroom.django``.
 
 This module is not part of that app, because it has to work exactly when the app is missing.
 """
@@ -7,8 +6,9 @@ This module is not part of that app, because it has to work exactly when the app
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from postroom.base.settings import OVERRIDDEN_BROKER, Settings
+from postroom.base.settings import Settings
 from postroom.base.system.libraries import imported
+from postroom.base.system.suites import in_test_environment as in_test_environment
 from postroom.errors import SettingsError
 from postroom.extend import Extension
 
@@ -20,39 +20,13 @@ class DjangoGuard(Extension):
     """Checks the broker's settings in any process that has imported Django."""
 
     def on_connect(self, settings: Settings, broker: "Broker") -> None:
-        """Raises SettingsError if a test would use the real broker, or if ``postroom.django`` is not installed
-        although the project has the setting ``POSTROOM`` or would use the default broker."""
+        """Raises SettingsError if ``postroom.django`` is not installed, although the project has the setting
+        ``POSTROOM`` or would use the default broker."""
         apps = getattr(imported("django.apps"), "apps", None)
-        if apps is None or not apps.ready:
+        if apps is None or not apps.ready or apps.is_installed("postroom.django"):
             return
-        source = settings.sources["broker"]
-        if not apps.is_installed("postroom.django"):
-            if source == "default" or hasattr(import_module("django.conf").settings, "POSTROOM"):
-                raise SettingsError(
-                    '"postroom.django" is not in INSTALLED_APPS: add it, or the setting POSTROOM and your '
-                    "transactions would be ignored"
-                )
-            return
-        chosen_for_tests = settings.for_tests or source.startswith(("environment", "flag", OVERRIDDEN_BROKER))
-        if broker.other_processes and not chosen_for_tests and in_a_test():
+        if settings.sources["broker"] == "default" or hasattr(import_module("django.conf").settings, "POSTROOM"):
             raise SettingsError(
-                f"this test would use the broker of the settings, {settings.shown('broker')}: give it queues in "
-                "memory by PostroomMixin or the fixture postroom, or name a broker for tests in the variable "
-                "POSTROOM_BROKER"
+                '"postroom.django" is not in INSTALLED_APPS: add it, or the setting POSTROOM and your '
+                "transactions would be ignored"
             )
-
-
-_tested = False
-
-
-def in_a_test() -> bool:
-    """Returns whether ``in_test_environment`` is true, or was at an earlier call. A test's threads may still be
-    publishing after the teardown."""
-    global _tested
-    _tested = _tested or in_test_environment()
-    return _tested
-
-
-def in_test_environment() -> bool:
-    """Returns whether this process is between Django's ``setup_test_environment`` and its teardown."""
-    return hasattr(getattr(imported("django.test.utils"), "_TestState", None), "saved_data")

@@ -2,7 +2,6 @@
 
 from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -11,14 +10,12 @@ from postroom.base.system.windows import IS_WINDOWS, refuse_windows
 from postroom.core.runtime.runtime import current
 
 from . import fault_mode
-from .real_broker import RealWorkers
 
 if TYPE_CHECKING:
     from .room import PostroomFixture
 
 
 EAGER = "postroom_eager"
-REAL_WORKERS = pytest.StashKey[RealWorkers]()
 TEST_IS_ISOLATED = pytest.StashKey[bool]()
 
 
@@ -28,11 +25,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", f"{EAGER}(enabled=True): run Postroom's jobs as soon as they are enqueued")
-    runtime = current()
-    config.stash[REAL_WORKERS] = RealWorkers()
-    if runtime.test_relay is None:  # Otherwise a test is running pytest inside its own room.
-        config.add_cleanup(partial(setattr, runtime, "workers", runtime.workers))
-        runtime.workers = config.stash[REAL_WORKERS]
+    current().configuration.tell_children()  # A suite may run the application only in subprocesses.
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -47,7 +40,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 @pytest.hookimpl(hookwrapper=True)
 def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Iterator[None]:
     """Gives a wider fixture queues in memory for its setup and its teardown, if its whole scope asks for them. A
-    test that has opted out keeps the real broker for the fixtures that it sets up."""
+    test that has opted out gets no queues in memory for the fixtures that it sets up."""
     test_is_isolated = request.config.stash.get(TEST_IS_ISOLATED, False)
     if request.scope == "function" or not test_is_isolated or not _is_isolated(request.node):
         yield
@@ -61,12 +54,6 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Ite
     with _setup_room(eager=is_eager):
         yield
     request.addfinalizer(lambda: teardown.enter_context(_setup_room(eager=is_eager)))
-
-
-@pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
-    yield
-    item.config.stash[REAL_WORKERS].warn_once()
 
 
 def _setup_room(*, eager: bool) -> AbstractContextManager[None]:

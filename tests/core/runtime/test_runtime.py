@@ -13,9 +13,9 @@ from postroom.errors import NotPublished
 def import_slowly(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
     new_broker = runtime.new_broker
 
-    def slowly(*arguments: str) -> Broker:
+    def slowly(*arguments: str, **keywords: str) -> Broker:
         time.sleep(seconds)
-        return new_broker(*arguments)
+        return new_broker(*arguments, **keywords)
 
     monkeypatch.setattr(runtime, "new_broker", slowly)
     runtime.override(broker="memory://slow-imports", publish_timeout=0.1)

@@ -134,14 +134,6 @@ def test_the_doctor_does_not_create_the_database_file(local: Project) -> None:
     assert not list(local.folder.glob("*.db*"))
 
 
-def test_a_broker_that_depends_on_the_current_folder_is_a_warning(local: Project) -> None:
-    del local.environment["POSTROOM_BROKER"]
-    findings = _run_doctor(local, status=0)
-    assert (
-        "another folder will use a different file" in _finding_with(findings, "No setting names the broker")["what"]
-    )
-
-
 @pytest.mark.medium
 def test_a_damaged_database_file_is_reported(local: Project) -> None:
     for _ in range(3):

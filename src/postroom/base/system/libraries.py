@@ -22,4 +22,4 @@ def imported(name: str) -> Any:
 
 def is_library(path: str) -> bool:
     """Returns whether this file or folder belongs to Python or to an installed library."""
-    return path.startswith(_STANDARD_LIBRARY) or "-packages" in path  # site-packages, dist-packages
+    return path.startswith(_STANDARD_LIBRARY) or "site-packages" in path or "dist-packages" in path

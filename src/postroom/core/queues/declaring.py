@@ -82,8 +82,11 @@ def _has_argument(frame: FrameType, function: Any) -> bool:
 
 
 def here() -> SourceLine:
-    """Returns the application's line that is making the current declaration."""
-    return _line_of_function.get() or calling_line()
+    """Returns the application's line that is making the current declaration, and tells the configuration in which
+    module that is."""
+    line = _line_of_function.get() or calling_line()
+    current().configuration.note_declaration(line.module)
+    return line
 
 
 def calling_line() -> SourceLine:

@@ -8,17 +8,18 @@ uses the broker of its parent, or refuses to use any, unless it has been given s
 import copy
 import itertools
 import os
-import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
+from types import ModuleType
 from typing import Any, Final
 
 from postroom.base.pasted_settings import as_text, bare_url, broker_url, strip_invisible, strip_quotes
 from postroom.base.settings import (
     DEFAULT_BROKER,
     DJANGO,
+    OVERRIDDEN_BROKER,
     PARSERS,
     RELEASE_VARIABLES,
     SETTINGS,
@@ -26,7 +27,10 @@ from postroom.base.settings import (
     Settings,
     names_database,
 )
+from postroom.base.system import suites
+from postroom.base.system.application_folder import folder_of_app, folder_of_module, folder_of_settings
 from postroom.base.system.durations import in_seconds
+from postroom.base.system.libraries import is_library
 from postroom.base.url import in_namespace, validate_namespace
 from postroom.errors import NAME_THE_URL, SettingsError, did_you_mean
 
@@ -34,14 +38,8 @@ from . import parent
 from .database import ApplicationDatabase
 
 MAX_REPLACED: Final = 8  # earlier broker locations that are remembered for child processes
+_SCRIPT_NAMES: Final = ("__main__", "__mp_main__")
 _versions = itertools.count()
-
-_VARIABLES: Final = [f"POSTROOM_{name.upper()}" for name in SETTINGS if name != "programs"]
-_OTHER_VARIABLES: Final = re.compile(
-    # Postroom sets these itself.
-    r"POSTROOM_(MANAGE|PARENT|PYTHONPATH_BEFORE|PYTHONPATH_END|WITHOUT_PROJECT|WORKER_NUM|TEST_.*)"
-    r"|POSTROOM_(.*_)?(SERVICE_HOST|SERVICE_PORT.*|PORT|PORT_\d.*)"  # Kubernetes describes its services in these.
-)
 
 
 class Configuration:
@@ -58,7 +56,9 @@ class Configuration:
         self._base_dir: str | None = None
         self._flags: dict[str, object] = {}
         self._folder: str | None = None
-        self._has_warned = False
+        self._declaring_modules: dict[ModuleType, str | None] = {}  # with their folders
+        self._former_dirs: Sequence[str | os.PathLike[str]] = ()
+        self._is_from_test = False
         self._keys_given: object = None
         self._keys: tuple[str, ...] = ()
         self._replaced: tuple[tuple[str, str], ...] = ()
@@ -69,10 +69,13 @@ class Configuration:
         base_dir: str | os.PathLike[str],
         source: str,
         database: ApplicationDatabase | None = None,
+        *,
+        former_dirs: Sequence[str | os.PathLike[str]] = (),
+        is_from_test: bool = False,
     ) -> None:
         """Replaces the application's settings with ``given``, and tells future child processes. ``source`` names the
-        settings in messages, and relative paths start at ``base_dir``. A framework also passes its database. Raises
-        SettingsError."""
+        settings in messages, and relative paths start at ``base_dir``. A framework also passes its database, and
+        the folders that earlier releases took for ``base_dir``. Raises SettingsError."""
         if not isinstance(base_dir, str | os.PathLike):
             raise SettingsError(f"base_dir of {source} must be the path of a folder, not {base_dir!r:.80}")
         settings = {name.lower(): value for name, value in given.items()}
@@ -81,6 +84,7 @@ class Configuration:
                 raise SettingsError(f"unknown setting {name!r} in {source}{did_you_mean(name, SETTINGS)}")
         self._note_replacement(settings, source)
         self._configured, self._base_dir, self._configured_by = settings, strip_invisible(os.fspath(base_dir)), source
+        self._former_dirs, self._is_from_test = former_dirs, is_from_test
         self.database = database or self.database
         self.version = next(_versions)
         self.tell_children()
@@ -110,6 +114,23 @@ class Configuration:
                 return file
         return None
 
+    def former_files(self) -> set[str]:
+        """Returns the existing SQLite files that earlier releases would have used instead of the broker's."""
+        folders = [self._current_folder()] if self._lacks_base_dir() else self._former_dirs
+        files = {self.existing_file(self._configured, folder) for folder in folders}
+        return {file for file in files if file and f"sqlite:///{file}" != self._location(self._url())}
+
+    def note_declaration(self, module: ModuleType | None) -> None:
+        """Records that this module declares a queue or a handler. Without ``base_dir``, the broker's file is beside
+        such modules."""
+        if module is None or module in self._declaring_modules or self._base_dir is not None:
+            return
+        previous_folders = self._application_folders()
+        self._declaring_modules = {**self._declaring_modules, module: folder_of_module(module)}
+        if self._lacks_base_dir() and self._application_folders() != previous_folders:
+            self.version = next(_versions)
+        self.tell_children()
+
     def use_database(self, database: ApplicationDatabase) -> None:
         """Replaces the application's database, and keeps its settings."""
         self.database = database
@@ -130,28 +151,30 @@ class Configuration:
         """Describes the broker in an environment variable, for the processes that this one starts from now on."""
         try:
             parent.tell_children(self._as_parent())
+            self._tell_children_of_test()
         except (SettingsError, OSError, UnicodeError):  # the first use of the broker reports it
             parent.tell_children(None)
 
     def check_broker(self) -> None:
         """Raises SettingsError if this process would use another broker than the parent process that it follows, or
-        than its Django project, because it has not loaded their settings."""
+        than its Django project, because it has not loaded their settings. Also raises it if other processes of the
+        application might not find the broker's file."""
         if followed := self._followed():
             location = self._location(followed.broker)
             if followed.location not in (location, self._location()):
                 raise SettingsError(followed.refusal(location))
         elif self._base_dir is None and self.app() is None and self._given("broker")[0] is None:
             self._check_django_settings()
+        if self._lacks_base_dir() and not (followed and followed.broker):
+            self._check_application_folders()
 
-    def warn_of_unknown_variables(self) -> None:
-        """Logs ``unknown_variables`` once, unless a parent process has been able to."""
-        if self._has_warned or parent.inherited() is not None:
+    def refuse_test(self) -> None:
+        """Raises SettingsError if this process belongs to a test run, and would use the application's real broker."""
+        if not suites.is_test_run() and suites.REAL_BROKER not in os.environ:
             return
-        self._has_warned = True
-        for sentence in unknown_variables():
-            import logging
-
-            logging.getLogger("postroom").warning("%s", sentence)
+        location = self._location(self._url())
+        if self._is_closed_to_tests(location) and not self.settings().for_tests:
+            raise SettingsError(suites.refusal(location))
 
     def flags(self) -> dict[str, str]:
         """Returns the settings from flags, for a child process."""
@@ -164,7 +187,7 @@ class Configuration:
         if settings.database is not None:
             broker, settings.for_tests = self.url_of_database(broker)
         namespace = settings.namespace or ""
-        base = self._current_folder() if settings.sources["broker"] == "flag" else settings.base_dir
+        base = self._broker_folder()
         settings.broker = in_namespace(broker_url(broker, base), namespace)
         self._warn_of_former_file(base, namespace)
         return settings
@@ -290,11 +313,77 @@ class Configuration:
         value, source = self._given("broker")
         return as_text(DEFAULT_BROKER if value is None else value, "broker"), source
 
+    def _url(self) -> str:
+        """Returns the broker that this process uses, with an absolute path."""
+        return broker_url(self._broker()[0], self._broker_folder())
+
     def _own_url(self) -> str:
         """Returns the broker that this process's own sources name, with an absolute path."""
+        value, _ = self._given("broker")
+        return broker_url(as_text(DEFAULT_BROKER if value is None else value, "broker"), self._broker_folder())
+
+    def _broker_folder(self) -> str:
+        """Returns the folder at which a relative path in the setting ``broker`` starts."""
+        if self._lacks_base_dir():
+            own_folders = (folder for folder in self._application_folders() if not is_library(folder))
+            return next(own_folders, None) or self._current_folder()
+        if self._base_dir and self._given("broker")[1] != "flag":
+            return self._base_dir
+        return self._current_folder()
+
+    def _lacks_base_dir(self) -> bool:
+        """Returns whether the broker is a relative path, and no setting or flag says where that starts."""
         value, source = self._given("broker")
-        base = self._base_dir if self._base_dir and source != "flag" else self._current_folder()
-        return broker_url(as_text(DEFAULT_BROKER if value is None else value, "broker"), base)
+        url = str(value or DEFAULT_BROKER)
+        is_relative = url.startswith("sqlite:") and not url.startswith("sqlite:////")
+        return is_relative and self._base_dir is None and source != "flag"
+
+    def _application_folders(self) -> list[str]:
+        """Returns the folders of the packages that declare queues or handlers. A script counts only if no package
+        does, then the setting ``app``, and installed packages last."""
+        declared = {module: folder for module, folder in self._declaring_modules.items() if folder}
+        own = {module: folder for module, folder in declared.items() if not is_library(folder)}
+        packages = {module: folder for module, folder in own.items() if module.__name__ not in _SCRIPT_NAMES}
+        if own:
+            return sorted(set((packages or own).values()))
+        app = self.app()
+        if app not in (None, DJANGO) and (folder := folder_of_app(str(app))):
+            return [folder]
+        return sorted(set(declared.values()))
+
+    def _check_application_folders(self) -> None:
+        folders = self._application_folders()
+        advice = "Name the broker with an absolute path, in POSTROOM_BROKER or in configure(broker=…)"
+        if folders and is_library(folders[0]):
+            raise SettingsError(
+                f"the broker's file cannot be beside the jobs, which are installed in {folders[0]}. {advice}"
+            )
+        if len(folders) > 1:
+            raise SettingsError(
+                f"the broker's file belongs beside the jobs, but they are in {' and '.join(folders)}. {advice}"
+            )
+
+    def _is_closed_to_tests(self, location: str) -> bool:
+        """Returns whether a test run is under way, and its configuration does not name the broker at ``location``."""
+        if location.startswith("memory:") or self._is_named_by_tests(location):
+            return False
+        return suites.is_test_run() or os.environ.get(suites.REAL_BROKER) == location
+
+    def _is_named_by_tests(self, location: str) -> bool:
+        _, source = self._given("broker")
+        if source in ("flag", OVERRIDDEN_BROKER) or (self._is_from_test and source == self._configured_by):
+            return True
+        allowed = bare_url(os.environ.get(suites.ALLOWED_BROKER, ""))
+        if allowed.endswith("*"):
+            return self._url().startswith(allowed.removesuffix("*"))
+        return bool(allowed) and location in (allowed, self._location(broker_url(allowed, self._broker_folder())))
+
+    def _tell_children_of_test(self) -> None:
+        location = self._location(self._url())
+        if self._is_closed_to_tests(location):
+            os.environ[suites.REAL_BROKER] = location
+        elif os.environ.get(suites.REAL_BROKER) == location:
+            del os.environ[suites.REAL_BROKER]
 
     def _location(self, broker: str | None = None) -> str:
         """Returns a text without passwords that is the same in all processes that use the same broker. By default it
@@ -378,8 +467,6 @@ class Configuration:
         """Raises SettingsError if Django has not been set up, and its settings name another broker than the default.
 
         The module is read without Django, because loading its settings changes the time zone of the process."""
-        from pathlib import Path
-
         name = os.environ.get("DJANGO_SETTINGS_MODULE")
         if not name:
             return
@@ -394,7 +481,7 @@ class Configuration:
             return
         project = Configuration()
         project._configured = {key.lower(): value for key, value in getattr(module, "POSTROOM", {}).items()}
-        project._base_dir = str(getattr(module, "BASE_DIR", None) or Path(module.__file__ or "").resolve().parents[1])
+        project._base_dir = str(getattr(module, "BASE_DIR", None) or folder_of_settings(module))
         if project._location() != self._location():
             raise SettingsError(
                 f"this process would use the broker {self._location()}, but the Django project of {name} uses "
@@ -442,22 +529,6 @@ class Configuration:
         if name == "release":
             for variable in RELEASE_VARIABLES:
                 yield os.environ.get(variable), f"environment ({variable})"
-
-
-def unknown_variables() -> list[str]:
-    """Returns a sentence for each environment variable that looks like one of Postroom's, and has no effect."""
-    names = [name for name in os.environ if name.startswith("POSTROOM_") and name not in _VARIABLES]
-    return [_without_effect(name) for name in sorted(names) if not _OTHER_VARIABLES.fullmatch(name)]
-
-
-def _without_effect(variable: str) -> str:
-    from postroom.base.text.guesses import VARIABLES  # for mistakes only
-
-    if variable in VARIABLES:
-        return f"the environment variable {variable} has no effect: write {VARIABLES[variable]}"
-    known = [name.removeprefix("POSTROOM_") for name in _VARIABLES]
-    hint = did_you_mean(variable.removeprefix("POSTROOM_"), known)
-    return f"the environment variable {variable} has no effect, because there is no such setting{hint}"
 
 
 def _cleaned(name: str, value: object) -> object:

@@ -11,6 +11,7 @@ from threading import TIMEOUT_MAX
 from typing import TYPE_CHECKING, Final
 
 from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
+from postroom.base.system import suites
 from postroom.base.system.libraries import imported
 from postroom.base.system.threads import call_with_timeout
 from postroom.base.url import PydanticURL, SQLAlchemyURL
@@ -24,6 +25,7 @@ from .database import ApplicationDatabase, TestRelay
 from .extension import Extension
 from .extensions import Extensions
 from .registry import Registry
+from .variables import refuse_misspelled
 from .workers import Workers
 
 if TYPE_CHECKING:
@@ -48,7 +50,7 @@ class Runtime:
     ``clock`` tells handlers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no
     relay runs, and only the outbox and the ORM adapters read it. Other code asks ``workers``, which a test replaces.
     A flow calls ``before_checkpoint`` with the name of a step whose function has returned. A test replaces that too,
-    to simulate a crash there.
+    to simulate a crash there. ``postroom move`` clears ``checks_former_files``, because it empties them.
     """
 
     def __init__(
@@ -67,8 +69,10 @@ class Runtime:
         self.test_relay = test_relay
         self.workers = workers or Workers()
         self.before_checkpoint: Callable[[str], None] = lambda step: None
+        self.checks_former_files = True
         self._brokers: dict[int, tuple[Broker, float]] = {}  # by the version of the configuration
         self._without_transactions = -1  # the version for which ``transactions`` has found none
+        self._outbox_checked = -1  # the version for which ``check_outbox`` has passed
         self._last_change = 0.0
 
     @property
@@ -106,6 +110,28 @@ class Runtime:
             self._without_transactions = version
             return None
         return entry[0].transactions
+
+    def check_broker(self) -> None:
+        """Raises SettingsError if this process must not use the broker of its settings, or if jobs would be stranded
+        because it does."""
+        settings = self.configuration.settings()
+        refuse_misspelled(settings)
+        self.configuration.refuse_test()
+        self.configuration.check_broker()
+        for file in self.configuration.former_files() if self.checks_former_files else ():
+            from .former_files import refuse_if_in_use  # few applications have one
+
+            refuse_if_in_use(file, self.registry.queues, settings.shown("broker"))
+
+    def check_outbox(self) -> None:
+        """Raises SettingsError if a test would fill an outbox whose jobs are meant for the real broker. The
+        migrations of Django's test database may do so, because no relay empties its outbox."""
+        version = self.configuration.version
+        if self.test_relay is not None or version == self._outbox_checked:
+            return
+        if not suites.is_creating_test_database():
+            self.configuration.refuse_test()
+            self._outbox_checked = version
 
     def time_of_change(self) -> float:
         """Returns the time for a change of limits. The latest change wins, so each result is later than the one
@@ -155,10 +181,9 @@ class Runtime:
                 "eventlet has replaced Python's threads, and Postroom cannot enqueue without them: use gevent or "
                 "threads"
             )
+        self.check_broker()
         settings = self.configuration.settings()
-        self.configuration.check_broker()
-        self.configuration.warn_of_unknown_variables()
-        created = new_broker(settings.broker, settings.secrets, settings.management)
+        created = new_broker(settings.broker, settings.secrets, settings.management, environment=settings.environment)
         for extension in self.extensions.select(Extension.on_connect):
             extension.on_connect(settings, created)
         return created
@@ -197,6 +222,7 @@ def new_broker(
     secrets: str | None = None,
     management: str | None = None,
     current_url: Callable[[], str] | None = None,
+    environment: str | None = None,
 ) -> "Broker":
     """Returns a new broker object, which the caller closes. The arguments are those of ``brokers.connect``."""
     configuration = _current.configuration
@@ -208,6 +234,7 @@ def new_broker(
         program=configuration.program(),
         publish_timeout=configuration.publish_timeout(),
         has_database=configuration.database is not None,
+        environment=environment,
     )
 
 
@@ -294,8 +321,9 @@ def configure(
         base_dir: Where relative paths start, by default the folder of the module that calls this.
     """
     given = {name: value for name, value in locals().items() if name in SETTINGS and value is not None}
+    caller = sys._getframe(1).f_code.co_filename
     if base_dir is None:
         from pathlib import Path
 
-        base_dir = Path(sys._getframe(1).f_code.co_filename).resolve().parent
-    _current.configuration.use(given, base_dir, "configure()")
+        base_dir = Path(caller).resolve().parent
+    _current.configuration.use(given, base_dir, "configure()", is_from_test=suites.is_test_file(caller))

@@ -13,7 +13,6 @@ from postroom.base.formatting import count_with_verb, describe_duration, plurali
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.policy.releases import is_other_release
-from postroom.base.policy.report import find_other_project
 from postroom.base.problem import Problem
 from postroom.base.schedules.schedule_doubts import find_doubt
 from postroom.base.settings import DJANGO, SETTINGS, Settings
@@ -22,12 +21,11 @@ from postroom.base.version import VERSION
 from postroom.base.wire.decodable import find_decoding_problem
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry, unused_broker
-from postroom.core.queues.project import packages
 from postroom.core.queues.unimported import warnings_of_unimported
 from postroom.core.runtime import runtime
-from postroom.core.runtime.configuration import unknown_variables
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current, new_broker, settings
+from postroom.core.runtime.variables import describe_unknown, unknown_variables
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.outbox import OutboxState, read_outboxes
 from postroom.operate.import_application import load_application
@@ -35,8 +33,6 @@ from postroom.operate.queue_names import known_queues
 
 from .check_texts import (
     RESTS_AFTER_RELOAD,
-    SHARED_REMEDY,
-    describe_other_project,
     describe_running,
     describe_waiting,
     waits_after_reload,
@@ -70,13 +66,14 @@ def diagnose_application() -> Iterator[Finding]:
             yield Finding.ok("application", f"{app} is imported")
             for warning in warnings_of_unimported(app):
                 yield Finding.warning("application", warning)
+        runtime.current().check_broker()
         app_settings = settings()
     except PostroomError as error:
         yield Finding.problem("application", str(error))
         return
     yield from _diagnose_settings(app_settings)
-    for sentence in unknown_variables():
-        yield Finding.warning("environment", sentence)
+    for variable in unknown_variables():
+        yield Finding.warning("environment", describe_unknown(variable))
     yield from _diagnose_schedules()
     try:
         for outbox in read_outboxes():
@@ -122,12 +119,6 @@ def _diagnose_settings(app_settings: Settings) -> Iterator[Finding]:
             yield Finding.ok("settings", f"{name} = {app_settings.shown(name)} from {app_settings.sources[name]}")
     if unused_broker_warning := unused_broker.warning(app_settings):
         yield Finding.warning("settings", unused_broker_warning)
-    elif app_settings.sources["broker"] == app_settings.sources["base_dir"] == "default":
-        yield Finding.warning(
-            "settings",
-            "No setting names the broker. A program that starts in another folder will use a different file.",
-            'call configure(broker="sqlite:///postroom.db") in your application; the path is relative to that module',
-        )
     for finding in (diagnose_password_in_url(app_settings), diagnose_secrets_file(app_settings)):
         if finding is not None:
             yield finding
@@ -413,7 +404,7 @@ def _diagnose_declaration(state: ListedQueue) -> Iterator[Finding]:
 
 def _diagnose_queue_without_problems(state: ListedQueue, thresholds: CheckThresholds) -> Iterator[Finding]:
     """Yields the findings about a queue that has no entry in the list of problems, such as one without a handler: a
-    read error, a pause, dead letters, another project's consumer, or else that it is OK."""
+    read error, a pause, dead letters, or else that it is OK."""
     subject = f"queue {state.queue}"
     figures = state.figures
     if state.error is not None:
@@ -425,12 +416,6 @@ def _diagnose_queue_without_problems(state: ListedQueue, thresholds: CheckThresh
     if problems:
         for problem in problems:
             yield Finding.warning(subject, problem.what, problem.remedy)
-        return
-    foreign_report = None
-    if state.queue in current().registry.assignments:
-        foreign_report = find_other_project(state.reports, packages())
-    if foreign_report:
-        yield Finding.warning(subject, describe_other_project(foreign_report), SHARED_REMEDY)
         return
     if figures is None:
         yield Finding.ok(subject, "The queue does not exist yet. The first job or worker creates it.")

@@ -18,7 +18,6 @@ from testbed.waiting import eventually
 
 __all__ = ["dashboard", "database", "finished"]
 
-pytestmark = pytest.mark.filterwarnings("ignore:A test enqueued a job")  # Some tests start a broker of their own.
 
 WORKS = "works"
 NO_FORM = "Only Celery can build a message of Celery, so the dashboard has no form for its tasks."
