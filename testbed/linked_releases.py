@@ -1,5 +1,6 @@
 """An application with a folder and a virtual environment for each release, and a link ``current`` to the newest."""
 
+import getpass
 import os
 import subprocess
 import sysconfig
@@ -101,7 +102,7 @@ class Releases:
         arguments = ["-m", "postroom", "deploy", "--app=shop"]
         if self._is_django:
             arguments = ["manage.py", "postroom", "deploy", "--name=shop"]
-        command = [str(self.current.resolve() / "venv/bin/python"), *arguments, output]
+        command = [str(self.current.resolve() / "venv/bin/python"), *arguments, output, f"--user={getpass.getuser()}"]
         return subprocess.check_output(command, cwd=self.current, env={"PATH": os.environ["PATH"]}, text=True)
 
     def begin_export(self, log: Log) -> None:

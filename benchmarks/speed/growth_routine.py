@@ -76,7 +76,8 @@ class Routine:
         secrets.write_text("[secrets]\nrabbitmq_password = guest\n")
         self._environment["POSTROOM_SECRETS"] = str(secrets)
         self._environment["POSTROOM_BROKER"] = self._here.url.replace(":guest@", "@")
-        checks = re.findall(r" check (\S+) --cron ", self._python("-m", "postroom", "deploy", "cron"))
+        crontab = self._python("-m", "postroom", "deploy", "cron", "--user=nobody")
+        checks = re.findall(r" check (\S+) --cron ", crontab)
         if not checks:
             raise RuntimeError("postroom deploy cron has printed no check")
         self._here.start("-c", f"from {APP} import main; main()", "dashboard", **self._environment)

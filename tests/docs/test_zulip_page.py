@@ -61,7 +61,7 @@ def private_steps(folder: Path, supervisord_folder: Path, port: int) -> list[Blo
         "--server=localhost": f"--server=127.0.0.1 --port={port}",
         "supervisorctl": f"supervisorctl -c {supervisord_folder}/own.conf",
         "sudo ": "",
-        "| tee": f"| sed '{sed_script}' | tee",
+        "| awk": f"| sed '{sed_script}' | awk",
     }
     changed = steps(PAGE)
     for old, new in changes.items():

@@ -25,12 +25,21 @@ SUPERVISORS = ("supervisor", "systemd", "kubernetes")
 def add_arguments(parser: Any) -> None:
     parser.add_argument("output", choices=OUTPUTS, help="the program that will read the file")
     parser.add_argument(
-        "--user", metavar="NAME", help="the user that runs the processes; you by default. Not for kubernetes"
+        "--user",
+        metavar="NAME",
+        help="the user that runs the processes; you by default, or for root the owner of the application's folders. "
+        "Not for kubernetes",
+    )
+    parser.add_argument(
+        "--env-file",
+        metavar="PATH",
+        help="a file with the application's environment variables, as lines NAME=value, which the processes read "
+        "when they start. For kubernetes, the Secret must have its variables",
     )
     parser.add_argument(
         "--name",
         help="the name after postroom- in the file; by default the namespace or the application's name, which in "
-        "Django is the project folder's",
+        "Django is the project folder's. With --image, the image's repository takes the place of that folder",
     )
     parser.add_argument("--image", help="for kubernetes: the application's image; by default its name")
     parser.add_argument(
@@ -85,6 +94,7 @@ def run(args: Any) -> None:
         module,
         user=args.user,
         name=args.name,
+        env_file=args.env_file,
         pool=pool_flags(args),
         grace=args.grace,
         is_worker=is_worker,

@@ -1,5 +1,6 @@
 """How ``postroom deploy`` starts the programs of a project, and where they write."""
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -12,7 +13,7 @@ from postroom.base.settings import DJANGO
 from postroom.extend import settings
 from postroom.operate.deploy.plan import Programs
 
-from .manage import started_by
+from .manage import VARIABLE, started_by
 from .management.commands import process_queue
 
 
@@ -25,12 +26,18 @@ def programs() -> Programs:
     has_manage = by_module or Path(manage[0]).exists()
     command = [sys.executable, *manage] if has_manage else [sys.executable, "-m", "django"]
     variables = ("DJANGO_SETTINGS_MODULE", "DJANGO_CONFIGURATION")  # the latter by django-configurations
+    # Many projects call their settings `config.settings`, so the folder gives the name.
+    folder = Path(manage[0]).parent if manage[0].endswith(".py") else Path(directory)
+    variant = _settings_variant()
+    worker_command = json.dumps([*manage, "postroom", "worker"])
     return Programs(
-        name=_name(Path(manage[0]).parent if manage[0].endswith(".py") else Path(directory)),
+        name=f"{folder.name}-{variant}" if variant else folder.name,
+        variant=variant,
         command=command if has_manage else [sys.executable, "-m", "postroom"],
         app=[] if has_manage else [f"--app={DJANGO}"],
         directory=directory,
         environment={name: os.environ[name] for name in variables if name in os.environ},
+        import_environment={VARIABLE: worker_command} if has_manage else {},
         written=_find_writable_folders(),
         mail_server=[*command, "mail_server"] if apps.is_installed("postroom.processors.inbound_mail") else [],
         shadowed=has_manage and _is_shadowed(),
@@ -42,11 +49,10 @@ def _is_shadowed() -> bool:
     return not isinstance(load_command_class(get_commands()["process_queue"], "process_queue"), process_queue.Command)
 
 
-def _name(folder: Path) -> str:
-    """Names the deployment after its folder, because many projects call their settings ``config.settings``. Other
-    settings of the same project add their name: ``shop-staging`` for ``config.settings.staging``."""
+def _settings_variant() -> str:
+    """Returns ``staging`` for the settings ``config.settings.staging``, and "" for ``config.settings``."""
     parts = os.environ.get("DJANGO_SETTINGS_MODULE", "").split(".")[1:]
-    return "-".join([folder.name, *(part for part in parts if part != "settings")])
+    return "-".join(part for part in parts if part != "settings")
 
 
 def _find_writable_folders() -> list[str]:

@@ -1,6 +1,7 @@
 """``deploy``: each file is accepted by the program it is for."""
 
 import difflib
+import getpass
 import json
 import os
 import re
@@ -209,7 +210,7 @@ def test_files_repeat_settings_from_the_environment_but_not_from_the_application
     configure = "from postroom import configure\nconfigure(broker='amqp://app@mq1/a%2Fb', publish_timeout=3)\n"
     (local.folder / "shop" / "__init__.py").write_text(configure)
     for output in OUTPUTS:
-        assert "POSTROOM_" not in local.ok("deploy", output).replace("POSTROOM_APP", "")
+        assert "POSTROOM_" not in local.ok("deploy", output, "--user=app").replace("POSTROOM_APP", "")
 
 
 def test_the_settings_of_the_history_are_passed_on_without_a_password(local: Project) -> None:
@@ -221,28 +222,25 @@ def test_the_settings_of_the_history_are_passed_on_without_a_password(local: Pro
     assert "-/srv/history" in local.ok("deploy", "systemd")
     passed_on(local, POSTROOM_HISTORY="postgresql://app:hunter2@127.0.0.1:1/history")
     refused = local.command("deploy", "systemd")
-    assert "the setting history, from environment (POSTROOM_HISTORY), holds a password" in refused.err
+    assert "would lack POSTROOM_HISTORY." in refused.err
     assert "hunter2" not in refused.out + refused.err
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_no_file_holds_a_password(local: Project) -> None:
     for setting, url in (("BROKER", "amqp://app:hunter2@mq1/prod"), ("MANAGEMENT", "http://app:hunter2@mq1:15672")):
         passed_on(local, **{"POSTROOM_BROKER": "amqp://app@mq1/prod", f"POSTROOM_{setting}": url})
         for output in OUTPUTS:
-            result = local.command("deploy", output)
-            assert result.status == 1
-            assert (
-                f"the setting {setting.lower()}, from environment (POSTROOM_{setting}), holds a password"
-                in result.err
-            )
-            assert "setting secrets" in result.err
+            result = local.command("deploy", output, "--user=app")
+            if output != "nagios":  # It only reads files.
+                assert result.status == 1
+                assert f"would lack POSTROOM_{setting}." in result.err
             assert "hunter2" not in result.out + result.err
     del local.environment["POSTROOM_BROKER"], local.environment["POSTROOM_MANAGEMENT"]
     configure = "from postroom import configure\nconfigure(broker='amqp://app:hunter2@mq1/prod')\n"
     (local.folder / "shop" / "__init__.py").write_text(configure)
     for output in OUTPUTS:  # the application says it itself
-        assert "hunter2" not in local.ok("deploy", output)
+        assert "hunter2" not in local.ok("deploy", output, "--user=app")
 
 
 def test_the_live_server_runs_where_there_are_live_events(local: Project) -> None:
@@ -253,8 +251,7 @@ def test_the_live_server_runs_where_there_are_live_events(local: Project) -> Non
     assert "very secret" not in printed
     passed_on(local, POSTROOM_LIVE_SECRET="very secret " * 4)
     refused = local.command("deploy", "supervisor")
-    assert "live_secret comes from the environment" in refused.err
-    assert "unset POSTROOM_LIVE_SECRET" in refused.err
+    assert "would lack POSTROOM_LIVE_SECRET." in refused.err
     assert "very secret" not in refused.out + refused.err
 
 
@@ -271,7 +268,7 @@ def test_supervisord_restarts_the_workers_without_losing_a_job(project: Project,
     passed_on(project, POSTROOM_BROKER=project.broker.replace("guest:guest@", "guest@"), POSTROOM_SECRETS=str(secret))
     add_queue(project, f"kettles-{project.invites}", ", dedicated=True")
     events = "".join(json.dumps({"email": f"{n}@example.com", "team": n % 10}) + "\n" for n in range(300))
-    printed = project.ok("deploy", "supervisor")
+    printed = project.ok("deploy", "supervisor", f"--user={getpass.getuser()}")
     with Supervisord(printed) as its:
         eventually(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())
         before = its.pids()

@@ -40,6 +40,7 @@ VALUES = {
     "--group": ["gpu"],
     "--exclude": ["gpu", "export"],
     "--grace": ["0"],
+    "--env-file": ["/dev/null"],
 }
 """Any other flag that takes a value gets a number."""
 ONLY_FOR = {

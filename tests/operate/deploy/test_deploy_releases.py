@@ -15,7 +15,7 @@ from testbed.waiting import TIMEOUT, eventually
 
 SLOW_IMPORT = """
 import sys
-if "deploy" not in sys.argv:
+if "deploy" not in sys.argv and not sys.argv[0].endswith("snapshot.py"):
     (SHARED / "importing").touch()
 while (SHARED / "importing").exists():
     time.sleep(0.05)

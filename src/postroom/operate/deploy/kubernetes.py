@@ -40,8 +40,9 @@ COMMON_PART: Final = "common"  # Every output has this part.
 PRUNED_KINDS: Final = ("apps/v1/Deployment", "core/v1/Service", f"{keda.API}/ScaledObject")
 
 
-def render(plan: DeploymentPlan, image: str | None, namespace: str | None) -> str:
-    """Returns all manifests. ``namespace`` is that of Kubernetes. Raises SettingsError if the broker is a file."""
+def render(plan: DeploymentPlan, image: str | None, namespace: str | None, variables: list[str]) -> str:
+    """Returns all manifests. ``namespace`` is that of Kubernetes, and ``variables`` must be in the Secret. Raises
+    SettingsError if the broker is a file."""
     if broker().file is not None:
         raise SettingsError(
             "the broker is a SQLite file, which pods on several nodes cannot share, and by which KEDA cannot scale."
@@ -55,7 +56,7 @@ def render(plan: DeploymentPlan, image: str | None, namespace: str | None) -> st
         # A pod has no CPU limit, so the pool would get a process for each core of the node.
         plan = structs.replace(plan, pool=["--processes=1", *plan.pool])
     renderer = ManifestRenderer(
-        _adapt_to_image(plan), image or kubernetes_label(plan.name.removeprefix("postroom-")), namespace
+        _adapt_to_image(plan), image or kubernetes_label(plan.name.removeprefix("postroom-")), namespace, variables
     )
     documents = [renderer.render_header()]
     if plan.group is None:
@@ -94,7 +95,7 @@ def _adapt_to_image(plan: DeploymentPlan) -> DeploymentPlan:
 class ManifestRenderer:
     """Makes the manifests of one application. ``name`` is that of its Secret, and begins all other names."""
 
-    def __init__(self, plan: DeploymentPlan, image: str, namespace: str | None) -> None:
+    def __init__(self, plan: DeploymentPlan, image: str, namespace: str | None, variables: list[str]) -> None:
         self._namespace = namespace
         self.name = kubernetes_label(plan.name)
         self._plan = plan
@@ -107,6 +108,7 @@ class ManifestRenderer:
             for name in ("broker", "management", "history", "encryption_keys", "live_secret", "alerts")
             if app_settings.sources[name].startswith(("flag", "environment"))
         ]
+        self._secret_variables += [name for name in dict.fromkeys(variables) if name not in self._secret_variables]
 
     def render_header(self) -> str:
         keys = dict.fromkeys(self._secret_variables, "the value that this variable has in production")
@@ -212,7 +214,7 @@ class ManifestRenderer:
             "name": "postroom",
             "image": self._image,
             "command": [_escape_dollars(word) for word in command],
-            "envFrom": [{"secretRef": {"name": self.name, "optional": True}}],
+            "envFrom": [{"secretRef": {"name": self.name}}],
             "env": self._environment(),
             "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}},
             "securityContext": {"allowPrivilegeEscalation": False},

@@ -3,11 +3,12 @@
 import getpass
 import math
 import os
+import pwd
 import re
+import stat
 import sys
-import tempfile
 from collections.abc import Sequence
-from itertools import product
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 
@@ -30,6 +31,7 @@ STOP_MARGIN = 5
 FORWARDED_SETTINGS = (
     "broker",
     "namespace",
+    "environment",
     "secrets",
     "publish_timeout",
     "management",
@@ -45,7 +47,7 @@ FORWARDED_SETTINGS = (
     "live_queues",
 )
 """The settings that the files repeat if they come from a flag or the environment. ``release`` is left out, because
-the files outlast a release."""
+the files outlast a release, and so are keys and URLs with a password."""
 
 
 class Programs(Struct, kw_only=True):
@@ -55,20 +57,24 @@ class Programs(Struct, kw_only=True):
 
     Attributes:
         name: The name of the application.
+        variant: What tells it from other applications with the same code.
         command: The command line before the subcommand, such as ``python -m postroom``.
         app: The flag ``--app``, or nothing if the command needs none.
         directory: The working directory.
         environment: The variables that the programs need besides Postroom's.
+        import_environment: The variables with which a plain import of the application sets it up as they do.
         written: The folders in which they write, as far as the settings say.
         mail_server: The command that receives mails, if the application receives any.
         shadowed: Whether the application has another command that is called ``process_queue``.
     """
 
     name: str
+    variant: str
     command: list[str]
     app: list[str]
     directory: str
     environment: dict[str, str] = {}
+    import_environment: dict[str, str] = {}
     written: list[str] = []
     mail_server: list[str] = []
     shadowed: bool = False
@@ -96,6 +102,7 @@ class DeploymentPlan(Programs):
         ceiling: The flag ``--max-concurrency`` for all workers, if it is given.
         grace: The grace period of all consumers.
         is_worker: Whether the consumers run ``postroom worker``, and not ``process_queue``.
+        env_file: The file with the application's environment variables, if any.
         group: The group whose worker is the only service, if any.
         application_name: The ``name`` of the application's other files, if this plan is for a group.
         excluded: The groups and queues that are left to other services.
@@ -112,6 +119,7 @@ class DeploymentPlan(Programs):
     ceiling: list[str]
     grace: float
     is_worker: bool
+    env_file: str | None
     group: str | None = None
     application_name: str = ""
     excluded: list[str] = []
@@ -176,14 +184,11 @@ class DeploymentPlan(Programs):
     def results_folder(self) -> str:
         return f"/var/lib/{self.name}"
 
-    def needs_path_in(self, *folders: str) -> bool:
-        """Returns whether the commands need any path inside these folders."""
-        python_path = self.environment.get("PYTHONPATH", "").split(os.pathsep)
-        entries = [*self.command, self.directory, *self.written, sys.base_prefix, *filter(None, python_path)]
-        if secrets := settings().secrets:
-            entries.append(secrets)
-        paths = [Path(entry) for entry in entries]
-        return any(path.is_relative_to(folder) for path, folder in product(paths, folders))
+    def with_env_file(self, command: list[str]) -> list[str]:
+        """Returns a command line that runs ``command`` with the variables of ``env_file``."""
+        if self.env_file is None:
+            return command
+        return [command[0], "-m", f"{__package__}.env_file", self.env_file, *command]
 
 
 def build_plan(
@@ -195,14 +200,14 @@ def build_plan(
     pool: Sequence[str] = (),
     ceiling: Sequence[str] = (),
     grace: float | None = None,
-    with_secrets: bool = False,
+    image: str | None = None,
+    env_file: str | None = None,
     is_worker: bool = False,
 ) -> DeploymentPlan:
     """Returns the plan for the queues and settings of an application that has been imported as ``module``.
 
-    ``user`` defaults to the current user. ``name`` follows ``postroom-`` in all names, and defaults to the namespace
-    or the application's name. ``with_secrets`` allows secrets in the environment, because the caller replaces them by
-    references. The other options become attributes of the plan.
+    ``name`` follows ``postroom-`` in all names. It defaults to the namespace, or else to a name after the ``image``,
+    or else to the application's name. The other options become attributes of the plan.
 
     Raises DeclarationError if no queue has a handler, and SettingsError if the settings do not fit into files.
     """
@@ -219,8 +224,6 @@ def build_plan(
         raise DeclarationError(
             f"there is nothing to deploy: no queue of {describe_app(app)} has a job or a handler. {NAME_THE_FACTORY}"
         )
-    if not with_secrets:
-        _refuse_secrets(app_settings)
     broker = new_broker(app_settings.broker, app_settings.secrets)
     if not broker.other_processes:
         raise SettingsError(
@@ -228,12 +231,15 @@ def build_plan(
         )
     programs = Programs(
         name=app.partition(":")[0],
+        variant=app.partition(":")[0],
         command=[sys.executable, "-m", "postroom"],
         app=[f"--app={app}"],
         directory=str(Path.cwd()),
     )
     if hasattr(module, "postroom_programs"):
         programs = module.postroom_programs()
+    if image is not None:
+        programs.name = _name_after_image(image, programs.variant)
     name = name or app_settings.namespace or programs.name
     programs.name = "postroom-" + re.sub(r"[^A-Za-z0-9_]+", "-", name)  # cron ignores files with a dot in their names
     programs.environment |= _environment(app_settings)
@@ -242,7 +248,7 @@ def build_plan(
         grace = max(default_grace(is_worker=is_worker), needed_grace())
     plan = DeploymentPlan(
         **structs.asdict(programs),
-        user=user or getpass.getuser(),
+        user=user or _default_user(programs),
         shared=len(dedicated) < len(assignments),
         dedicated=dedicated,
         outbox=any(source.used for source in sources()),
@@ -251,27 +257,55 @@ def build_plan(
         ceiling=list(ceiling),
         grace=grace,
         is_worker=is_worker,
+        env_file=env_file and str(Path(env_file).absolute()),
     )
     _refuse_quotes(plan)
     return plan
+
+
+def _name_after_image(image: str, variant: str) -> str:
+    """Returns the image's repository without its registry, and the ``variant``. In containers, the folder and the
+    module of many applications are called ``app``."""
+    first, *rest = image.partition("@")[0].split("/")
+    has_registry = bool(rest) and ("." in first or ":" in first or first == "localhost")
+    words = [word.partition(":")[0] for word in (rest if has_registry else [first, *rest])]
+    if variant.partition(".")[0] == words[-1]:
+        words.pop()
+    return "-".join(filter(None, [*words, variant]))
+
+
+def _default_user(programs: Programs) -> str:
+    """Returns the current user. In place of root, returns the owner of the application's data or code, which is root
+    only if nobody else can write the data. Raises SettingsError."""
+    if os.getuid() != 0:
+        return getpass.getuser()
+    data = [path.stat() for path in map(Path, programs.written) if path.exists()]
+    for folder in [*data, Path(programs.directory).stat()]:
+        if folder.st_uid != 0:
+            with suppress(KeyError):
+                return pwd.getpwuid(folder.st_uid).pw_name
+    if any(folder.st_uid == 0 and not folder.st_mode & (stat.S_IWGRP | stat.S_IWOTH) for folder in data):
+        return "root"
+    raise SettingsError("the services would run as root: name the user of your web application with --user NAME")
 
 
 def _storage_folders(broker_file: Path | None, history_url: str | None) -> list[str]:
     """Returns the folders that must be writable because the broker, the history or an outbox uses SQLite."""
     folders = [str(source.file.parent) for source in sources() if source.file is not None]
     if broker_file is not None:
-        # The temporary folder has links to the sockets by which processes wake each other.
-        folders += [str(broker_file.parent), tempfile.gettempdir()]
+        folders.append(str(broker_file.parent))
     if history_url is not None and history_url.startswith("sqlite:///"):
         folders.append(str(Path(history_url.removeprefix("sqlite:///")).parent))
     return folders
 
 
 def _refuse_quotes(plan: DeploymentPlan) -> None:
-    for value in [*plan.command, *plan.app, plan.directory, plan.user, *plan.environment.values(), *plan.written]:
-        if not value.isprintable() or '"' in value or "'" in value:
+    paths = [plan.directory, plan.env_file or "", *plan.written]
+    for value in [*plan.command, *plan.app, plan.user, *plan.environment.values(), *paths]:
+        if not value.isprintable() or re.search(r"""["'\\]| $""", value):
             raise SettingsError(
-                f"{value!r} has quotes or unprintable characters, which not every file can hold: rename it"
+                f"{value!r} has a quote, a backslash, an unprintable character or a space at its end, which not every"
+                " file can hold: rename it"
             )
 
 
@@ -293,6 +327,7 @@ def through_release_link(plan: DeploymentPlan) -> DeploymentPlan:
         command=[use_link(word) for word in plan.command],
         mail_server=[use_link(word) for word in plan.mail_server],
         directory=use_link(plan.directory),
+        env_file=plan.env_file and use_link(plan.env_file),
         written=[use_link(path) for path in plan.written],
         environment=environment,
     )
@@ -313,30 +348,6 @@ def narrow_plan(plan: DeploymentPlan, group: str | None, excluded: Sequence[str]
     return structs.replace(plan, excluded=list(excluded), shared=SHARED_CONSUMER in consumers, dedicated=dedicated)
 
 
-def _refuse_secrets(app_settings: Settings) -> None:
-    for name in ("encryption_keys", "live_secret", "alerts"):
-        if app_settings.sources[name].startswith("environment"):
-            raise SettingsError(
-                f"{name} comes from the environment, and must not be in the files for production: let the"
-                f" application's settings read it from a file, as in configure({name}=Path(…).read_text().strip()),"
-                f" and unset POSTROOM_{name.upper()}"
-            )
-    urls = {
-        "broker": app_settings.database or app_settings.broker,
-        "management": app_settings.management,
-        "history": app_settings.history,
-    }
-    for name, url in urls.items():
-        is_forwarded = app_settings.sources[name].startswith(("flag", "environment"))
-        if is_forwarded and url and masked(url) != url:
-            raise SettingsError(
-                f"the setting {name}, from {app_settings.sources[name]}, holds a password, which "
-                "must not be in the files "
-                "for production: move it from the URL into a file, and name that file in the setting secrets "
-                "(POSTROOM_SECRETS)"
-            )
-
-
 def _environment(app_settings: Settings) -> dict[str, str]:
     """Returns environment variables for the settings that come from a flag or from the environment."""
     environment = {}
@@ -345,6 +356,9 @@ def _environment(app_settings: Settings) -> dict[str, str]:
             environment[f"POSTROOM_{name.upper()}"] = str(getattr(app_settings, name))
     if "POSTROOM_BROKER" in environment and app_settings.database is not None:
         environment["POSTROOM_BROKER"] = app_settings.database
+    for name in ("POSTROOM_BROKER", "POSTROOM_MANAGEMENT", "POSTROOM_HISTORY"):
+        if masked(environment.get(name, "")) != environment.get(name):
+            environment.pop(name, None)
     if app_settings.sources["live_origins"].startswith("environment"):
         environment["POSTROOM_LIVE_ORIGINS"] = " ".join(app_settings.live_origins)
     if path := os.environ.get("PYTHONPATH"):

@@ -1,7 +1,8 @@
 """The SQL that creates everything that Postroom needs in a database, for another role than the application's."""
 
 from postroom.base.databases.dialect import Dialect
-from postroom.base.databases.tables import TABLES
+from postroom.base.databases.origin import record_origin
+from postroom.base.databases.tables import RESULTS, TABLES
 from postroom.brokers.postgresql import schema
 from postroom.brokers.postgresql.namespace import schema_of
 
@@ -11,6 +12,8 @@ def schema_statements(vendor: str, namespace: str | None, role: str | None) -> l
 
     On PostgreSQL they include the broker's schema for ``namespace``, unless that is None. SQLite has no roles."""
     statements = Dialect(vendor).create_statements()
+    if vendor == "postgresql":
+        statements.append(record_origin(RESULTS))
     broker_schema = None
     if vendor == "postgresql" and namespace is not None:
         broker_schema = schema_of(namespace)

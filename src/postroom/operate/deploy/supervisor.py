@@ -1,8 +1,12 @@
 """The configuration of supervisord."""
 
 import pwd
+import re
 import shlex
 
+from postroom.errors import SettingsError
+
+from .installed import SUPERVISOR_FILES, installation_line
 from .plan import DeploymentPlan
 from .systemd import escape_percent
 
@@ -26,10 +30,10 @@ def render(plan: DeploymentPlan) -> str:
     for name, command in programs.items():
         configuration += f"""
 [program:{name}]
-command={escape_percent(shlex.join(command))}
-directory={escape_percent(plan.directory)}
+command={_escape(shlex.join(plan.with_env_file(command)))}
+directory={_escape(plan.directory)}
 user={plan.user}
-environment={escape_percent(environment)}
+environment={_escape(environment)}
 autostart=true
 autorestart=true
 startsecs=3
@@ -55,10 +59,12 @@ def _render_instructions(plan: DeploymentPlan, programs: list[str]) -> str:
     if plan.excluded:
         names = ", ".join(plan.excluded)
         exclusion_note = f"; Neither command reaches the workers of {names}: see the top of their files.\n"
+    place, other_place = (pattern.format(plan.name) for pattern in SUPERVISOR_FILES)
     return f"""\
 ; Postroom's workers, printed by `postroom deploy supervisor{plan.deploy_flags}`.
 ; Print the file again after adding a queue that is dedicated=True, live events, or mails that are received.
-; Its place: /etc/supervisor/conf.d/{plan.name}.conf (on some systems /etc/supervisord.d/{plan.name}.ini)
+; Its place: {place} (on some systems {other_place})
+; To install it: … postroom deploy supervisor{plan.deploy_flags} | sudo awk '{{print > "{place}"}}'
 ; To load it: supervisorctl update
 ;   {update_note}
 ; To run new code: supervisorctl signal HUP {groups}
@@ -67,7 +73,14 @@ def _render_instructions(plan: DeploymentPlan, programs: list[str]) -> str:
 ;   Each program starts again at once, whereas `supervisorctl restart` would wait for the slowest.
 ;   The second command starts those that were stopped or had given up (FATAL).
 {exclusion_note}; supervisord rotates the logs itself.
+; {installation_line(plan)}
 """
+
+
+def _escape(value: str) -> str:
+    if re.search(r" [;#]", value):
+        raise SettingsError(f"supervisord would take the ' ;' or ' #' in {value!r} for a comment: rename that path")
+    return escape_percent(value)
 
 
 def _home_folder(user: str) -> str:

@@ -2,6 +2,7 @@
 
 import re
 
+from .installed import UNITS_FOLDER, installation_line
 from .plan import DeploymentPlan
 
 _WORKER_DIRECTIVES = """\
@@ -62,7 +63,7 @@ def render(plan: DeploymentPlan) -> str:
 #   Running jobs finish on the old code. Each worker logs "loaded the new code", or why it keeps the old.
 # To restart fully, as after upgrading Postroom: sudo systemctl restart {target}
 {"".join(units)}
-# file: /etc/systemd/system/{target}
+# file: {UNITS_FOLDER}/{target}
 [Unit]
 Description=Postroom: the workers of {scope}
 {dependencies}
@@ -76,11 +77,14 @@ def render_service(plan: DeploymentPlan, name: str, description: str, command: s
     unit = f"{plan.name}-{name}.service"
     variables = [f"{variable}={value}" for variable, value in plan.environment.items()]
     environment = "".join(f"Environment={_quote(variable)}\n" for variable in variables)
-    writable_paths = "".join(f"ReadWritePaths={_quote(f'-{folder}')}\n" for folder in plan.written)
-    private_tmp = "no" if plan.needs_path_in("/tmp", "/var/tmp") else "yes"  # noqa: S108 - the service must see the project
+    if plan.env_file is not None:
+        environment += f"EnvironmentFile={escape_percent(plan.env_file)}\n"
+    folders = [*plan.written, "/tmp", "/var/tmp"]  # noqa: S108 - jobs share uploads and caches with the web server
+    writable_paths = "".join(f"ReadWritePaths={_quote(f'-{folder}')}\n" for folder in folders)
     targets = " ".join(f"{prefix}.target" for prefix in (plan.name, plan.application_name) if prefix)
     return f"""
-# file: /etc/systemd/system/{unit}
+# file: {UNITS_FOLDER}/{unit}
+# {installation_line(plan)}
 [Unit]
 Description=Postroom: {description}
 Wants=network-online.target
@@ -103,7 +107,6 @@ ProtectSystem=strict
 # It may write only here. To add folders: systemctl edit {unit}
 {writable_paths}# PostgreSQL's client cannot use TLS if it is denied access to ~/.postgresql.
 ProtectHome=read-only
-PrivateTmp={private_tmp}
 ProtectKernelTunables=yes
 ProtectKernelModules=yes
 ProtectControlGroups=yes
