@@ -196,6 +196,7 @@ def test_only_staff_sees_it_unless_a_function_decides(as_ada, client, settings, 
     assert refused.status_code == 403
     assert "Only the people who run this chat" in refused.text
     settings.ACTIVITY_VISIBLE_TO = "builtins.bool"
+    settings.DASHBOARD_PAYLOADS_VISIBLE_TO = "operator.is_not"  # true of any user and queue
     assert as_ada.get(f"/activity/{page}").status_code in (200, 404)
 
 

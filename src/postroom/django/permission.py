@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
 from django.contrib.auth.decorators import user_passes_test
@@ -13,6 +13,9 @@ from django.utils.functional import lazy
 from django.utils.module_loading import import_string
 
 View = Callable[..., HttpResponseBase]
+
+EMAIL_QUEUES: Final = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
+"""The email queues. By default nobody sees their payloads, which contain links that reset a password."""
 
 
 def visible_to(setting: str) -> Callable[[View], View]:
@@ -32,6 +35,16 @@ def may_see(setting: str, user: Any) -> bool:
     superusers are accepted. A custom user model may lack either attribute."""
     is_privileged = getattr(user, "is_staff", False) or getattr(user, "is_superuser", False)
     return allowed(setting, is_privileged, user)
+
+
+def may_see_payloads(user: Any, queue: str) -> bool:
+    """Returns whether the user may see this queue's payloads, and the errors and names that come from them."""
+    return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", sees_payloads_by_default(user, queue), user, queue)
+
+
+def sees_payloads_by_default(user: Any, queue: str) -> bool:
+    """Returns whether the user may see this queue's payloads if no function decides: superusers, except for email."""
+    return getattr(user, "is_superuser", False) and queue not in EMAIL_QUEUES
 
 
 def _login_url() -> str:

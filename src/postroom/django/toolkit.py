@@ -13,6 +13,7 @@ __all__ = [
     "codes_in",
     "did_you_mean",
     "in_test_environment",
+    "may_see_payloads",
     "on_primary",
     "payload_checks",
     "postroom_database",
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from postroom.base.text.identifiers import codes_in, without_identifiers
     from postroom.base.text.matching import Value
     from postroom.base.text.printable import safe
-    from postroom.django.permission import visible_to
+    from postroom.django.permission import may_see_payloads, visible_to
     from postroom.django.routing import atomic_for, on_primary, postroom_database
     from postroom.django.schedules import payload_checks
     from postroom.errors import did_you_mean
@@ -42,7 +43,7 @@ else:
             "postroom.base.text.identifiers": ("codes_in", "without_identifiers"),
             "postroom.base.text.matching": ("Value",),
             "postroom.base.text.printable": ("safe",),
-            "postroom.django.permission": ("visible_to",),
+            "postroom.django.permission": ("may_see_payloads", "visible_to"),
             "postroom.django.routing": ("atomic_for", "postroom_database", "on_primary"),
             "postroom.django.schedules": ("payload_checks",),
             "postroom.errors": ("did_you_mean",),

@@ -73,7 +73,7 @@ class Story(PostroomMixin, unittest.TestCase):
         for alias in {router.db_for_write(model) for model in MODELS}:
             connections[alias].execute_wrappers.append(record_insert)
         mail.outbox = []
-        self.ada = User.objects.create(username="ada", email=ADA, is_staff=True)
+        self.ada = User.objects.create(username="ada", email=ADA, is_superuser=True)
         self.session = SessionStore()
         self.session[SESSION_KEY] = str(self.ada.pk)
         Replica.has_caught_up = True  # Django looks for a free key there.

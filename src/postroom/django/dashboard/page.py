@@ -16,6 +16,7 @@ from postroom.base.formatting import first_line
 from postroom.base.policy.error_groups import without_details
 from postroom.base.text.printable import safe
 from postroom.base.version import VERSION
+from postroom.django import permission
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
 from postroom.extend import broker
@@ -24,9 +25,6 @@ from postroom.operate.events.audit import Actor, record_change
 from .without_project import Visitor, render
 
 log = logging.getLogger("postroom")
-
-EMAIL_QUEUES: Final = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
-"""The email queues. By default nobody sees their payloads, which contain links that reset a password."""
 
 SECTIONS: Final = {
     "queue": "overview",
@@ -119,10 +117,9 @@ def _render(request: HttpRequest, name: str, context: dict[str, Any]) -> str:
 
 def may_see_payloads(user: Any, queue: str) -> bool:
     """Returns whether the user may see this queue's payloads. By default superusers may, except for email."""
-    default = getattr(user, "is_superuser", False) and queue not in EMAIL_QUEUES
-    if isinstance(user, Visitor):
-        return bool(user.sees_payloads(queue)) if user.sees_payloads else default
-    return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", default, user, queue)
+    if not isinstance(user, Visitor):
+        return permission.may_see_payloads(user, queue)
+    return bool(user.sees_payloads(queue)) if user.sees_payloads else permission.sees_payloads_by_default(user, queue)
 
 
 def may_change(user: Any, queue: str) -> bool:

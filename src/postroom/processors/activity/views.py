@@ -1,5 +1,5 @@
 """The activity report. Only staff may see it, unless the setting ACTIVITY_VISIBLE_TO names a function that
-decides."""
+decides. What it says about individual people also needs the permission to see payloads."""
 
 import csv
 import time
@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urljoin
 
+from django.core.exceptions import PermissionDenied
 from django.db.models import Count, F, OuterRef, QuerySet, Subquery, Sum
 from django.db.models.functions import Coalesce
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
@@ -18,7 +19,7 @@ from django.utils import translation
 from django.utils.timesince import timesince
 from django.views.decorators.http import require_safe
 
-from postroom.django.toolkit import visible_to
+from postroom.django.toolkit import may_see_payloads, visible_to
 from postroom.processors.old_names import render
 from postroom.processors.pages import local
 from postroom.processors.users import find_users
@@ -26,6 +27,7 @@ from postroom.processors.users import find_users
 from .chart import bar_chart, timeline
 from .models import ActiveUser, PageDay, Period, Person, UserActivity, UserActivityInterval
 from .periods import recent_starts
+from .queues import user_activity
 
 MAX_ROWS = 12
 CHART_COLUMNS = {Period.DAY: (30, 7), Period.WEEK: (26, 5), Period.MONTH: (12, 3)}  # (columns, columns per label)
@@ -44,6 +46,7 @@ def report(request: HttpRequest) -> HttpResponse:
     number, every = CHART_COLUMNS[period]
     active = active_users(period, number)
     columns = [(_label(period, start), count) for start, count in active]
+    shows_people = _may_see_people(request)
     context = {
         "root": request.path,
         "period": period,
@@ -52,10 +55,15 @@ def report(request: HttpRequest) -> HttpResponse:
         "chart": bar_chart(columns, every),
         "table": columns[::-1],
         "pages": _with_bar_widths(busiest_pages(active[0][0], MAX_ROWS)),
-        "last_seen": list(person_rows(last_seen()[:MAX_ROWS])),
-        "gone": list(person_rows(lapsed_users()[:MAX_ROWS])),
+        "shows_people": shows_people,
+        "last_seen": list(person_rows(last_seen()[:MAX_ROWS])) if shows_people else [],
+        "gone": list(person_rows(lapsed_users()[:MAX_ROWS])) if shows_people else [],
     }
     return render(request, "activity/report.html", context)
+
+
+def _may_see_people(request: HttpRequest) -> bool:
+    return may_see_payloads(request.user, user_activity.name)
 
 
 FIGURES = (
@@ -80,6 +88,8 @@ def _label(period: Period, start: date) -> str:
 @visible_to("ACTIVITY_VISIBLE_TO")
 def person(request: HttpRequest, user: str) -> HttpResponse:
     """Shows one user's activity: a timeline of the two weeks up to the last visit, and the most viewed pages."""
+    if not _may_see_people(request):
+        raise PermissionDenied
     row = last_seen().filter(user=user).first()
     if row is None:
         raise Http404("this user has not been seen")
@@ -110,6 +120,8 @@ def export(request: HttpRequest, table: str) -> HttpResponseBase:
     """Streams one of the tables in ``EXPORTS`` as a CSV file."""
     if table not in EXPORTS:
         raise Http404(f"there are {', '.join(EXPORTS)}")
+    if table == "people" and not _may_see_people(request):
+        raise PermissionDenied
     writer = csv.writer(SimpleNamespace(write=str))  # returns each line, so that it can be sent at once
     lines = (writer.writerow([_escape_formula(value) for value in row]) for row in EXPORTS[table]())
     headers = {"Content-Disposition": f'attachment; filename="{table}.csv"'}

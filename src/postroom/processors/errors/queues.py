@@ -55,6 +55,8 @@ class Report:
     before: list[str] = field(default_factory=list)  # Sentry's breadcrumbs, such as log lines
     has_fingerprint: bool = False  # the application has overridden the grouping
     level: str = ""  # such as "error", "warning" or "info"
+    queue: str = ""  # that of the failed job; release 0.10 has it only in ``details``
+    is_filtered: bool = False  # ``sensitive.mark_sensitive`` has seen the live frames
 
 
 @dataclass

@@ -11,15 +11,9 @@ import msgspec
 
 from .kinds import has_fingerprint
 from .queues import Frame, RaisedException, Report
-from .secrets import (
-    MAX_SECRET_LENGTH,
-    REMOVED,
-    is_secret,
-    secrets_of,
-    without_literals,
-    without_secrets,
-    without_tokens,
-)
+from .redaction import known_secrets
+from .secrets import MAX_SECRET_LENGTH, REMOVED, is_secret, without_literals, without_secrets
+from .sensitive import MARKS, without_parameters
 from .sentry_event import (
     Json,
     as_dict,
@@ -31,7 +25,9 @@ from .sentry_event import (
     level_of,
     message_of,
     tags_of,
+    texts_in,
 )
+from .tokens import without_tokens
 
 MAX_CHARACTERS, MAX_PUBLIC_CHARACTERS = 60_000, 20_000
 """The maximum size as JSON of a report, and of one sent with the public key. Text beyond it is dropped."""
@@ -40,17 +36,18 @@ MAX_EXCEPTIONS, MAX_FRAMES, MAX_VARIABLES = 5, 60, 20
 
 def report_of(event: Json, limit: int = MAX_CHARACTERS) -> Report:
     """Converts a Sentry event into a report without secrets, of about ``limit`` characters at most."""
-    sanitizer = _Sanitizer(secrets_of(event), limit)
     request = as_dict(event.get("request"))
+    url = _url(request)
+    marks = as_dict(event.get(MARKS))
+    sanitizer = _Sanitizer(known_secrets([url, event], texts_in(marks.get("values"))), limit)
+    # These two come first, because the counts and the permissions need them even if the report is full.
+    release = sanitizer.label(event.get("release"))
+    queue = sanitizer.label(tags_of(event).get("queue"))
     user = as_dict(event.get("user"))
     ids = _debug_ids(event)
     # The last exception is converted first, because there may not be room for all.
     last_first = reversed(exceptions_of(event)[-MAX_EXCEPTIONS:])
     exceptions = [_exception(sanitizer, exception, ids) for exception in last_first]
-    url = str(request.get("url") or "")[:2000]
-    query = request.get("query_string")
-    if isinstance(query, str) and query and "?" not in url:
-        url = f"{url}?{query[:2000]}"
     return Report(
         id=sanitizer.cut(event.get("event_id"), 36),
         at=time.time(),
@@ -58,16 +55,27 @@ def report_of(event: Json, limit: int = MAX_CHARACTERS) -> Report:
         message=sanitizer.cut(message_of(event), 2000),
         exceptions=exceptions[::-1],
         place=sanitizer.cut(_transaction(event), 200),
-        release=sanitizer.cut(event.get("release"), 100),
+        release=release,
         environment=sanitizer.cut(event.get("environment"), 50),
         server=sanitizer.cut(event.get("server_name"), 100),
-        url=sanitizer.cut(without_tokens(url), 500),
+        url=sanitizer.cut(url, 500),
         user=sanitizer.cut(user.get("id"), 64),
         details=dict(islice(_details(sanitizer, event, request), 40)),
         before=[sanitizer.cut(line, 300) for line in _breadcrumbs(event)],
         has_fingerprint=has_fingerprint(event),
         level=level_of(event),
+        queue=queue,
+        is_filtered=MARKS in event,
     )
+
+
+def _url(request: Json) -> str:
+    """Returns the URL of a request with its query."""
+    url = str(request.get("url") or "")[:2000]
+    query = request.get("query_string")
+    if isinstance(query, str) and query and "?" not in url:
+        return f"{url}?{query[:2000]}"
+    return url
 
 
 class _Sanitizer:
@@ -84,13 +92,20 @@ class _Sanitizer:
             return ""
         text = value if isinstance(value, str) else _as_json(value)
         # Scan beyond the limit, because a secret may begin before the cut and end after it.
-        return self._take(without_secrets(text[: limit + 2 * MAX_SECRET_LENGTH], self._secrets), limit)
+        text = without_secrets(text[: limit + 2 * MAX_SECRET_LENGTH], self._secrets)
+        return self._take(without_tokens(text), limit)
+
+    def label(self, value: Any) -> str:
+        """Returns the name of a release or a queue, truncated to 100 characters. It is not searched for secrets,
+        because a release is often a hash, which looks like a token in the paths that contain it."""
+        return "" if value is None else self._take(str(value)[:101], 100)
 
     def code(self, line: Any) -> str:
         """Returns a line of source code without secret literals, truncated to 200 characters."""
         if self._left <= 0:
             return ""
-        return self._take(without_literals(str(line)[: 200 + 2 * MAX_SECRET_LENGTH], self._secrets), 200)
+        text = without_literals(str(line)[: 200 + 2 * MAX_SECRET_LENGTH], self._secrets)
+        return self._take(without_tokens(text), 200)
 
     def named(self, name: str, value: Any, limit: int) -> str:
         """Returns the value as ``cut`` does, or ``REMOVED`` if its name marks it as a secret."""
@@ -163,7 +178,7 @@ def _details(sanitizer: _Sanitizer, event: Json, request: Json) -> Iterator[tupl
         "browser": headers.get("user-agent"),
         "logger": event.get("logger"),
         "log": message_of(event) if exceptions_of(event) else None,
-        "form": request.get("data"),
+        "form": without_parameters(request.get("data"), as_dict(event.get(MARKS)).get("parameters")),
     }
     for name, value in [*plain.items(), *tags_of(event).items(), *as_dict(event.get("extra")).items()]:
         if value not in (None, "", {}, []):

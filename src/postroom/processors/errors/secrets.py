@@ -4,9 +4,10 @@ Reports from browsers are untrusted, so every pattern here must run in linear ti
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
+from urllib.parse import quote, quote_plus
 
 REMOVED = "[removed]"
 MIN_SECRET_LENGTH, MAX_SECRET_LENGTH = 6, 500
@@ -38,10 +39,6 @@ _SECRET_FORMATS = (
     re.compile(r"()(?<![\w-])eyJ[\w-]{5,}+\.[\w-]++(?:\.[\w-]*+)?"),  # a JSON web token
 )
 """The patterns of secrets that are recognized by their format. Group 1 is the prefix to keep."""
-_TOKEN_IN_PATH = re.compile(
-    r"(?<=/)(?![0-9a-f-]{32,36}(?:[/?#]|$))(?=[^/?#]*\d)[\w.:~=-]{24,}(?=[/?#]|$)", re.IGNORECASE
-)
-"""Matches a long path segment that contains a digit and is not a UUID. It is usually the token of a signed link."""
 
 _QUOTED = re.compile(r"""b?(["'])(.*)\1""", re.DOTALL)
 _COMMON_VALUE = re.compile(
@@ -66,19 +63,24 @@ def _is_secret(name: str) -> bool:
 
 def without_secrets(text: str, known: Iterable[str] = ()) -> str:
     """Returns the text with ``REMOVED`` in place of the ``known`` secrets and of anything that looks like one."""
-    return _redact_named(_redact_unnamed(text, known), _NAME_IN_TEXT, _VALUE_IN_TEXT)
+    return _redact_named(without_formats(without_known(text, known)), _NAME_IN_TEXT, _VALUE_IN_TEXT)
 
 
 def without_literals(code: str, known: Iterable[str] = ()) -> str:
     """Returns a line of source code with ``REMOVED`` in place of hard-coded and ``known`` secrets. Names and calls
     stay."""
-    return _redact_named(_redact_unnamed(code, known), _NAME_IN_CODE, _VALUE_IN_CODE)
+    return _redact_named(without_formats(without_known(code, known)), _NAME_IN_CODE, _VALUE_IN_CODE)
 
 
-def _redact_unnamed(text: str, known: Iterable[str]) -> str:
-    """Replaces the ``known`` secrets, and those with a recognizable format, with ``REMOVED``."""
+def without_known(text: str, known: Iterable[str]) -> str:
+    """Returns the text with ``REMOVED`` in place of the ``known`` secrets."""
     for secret in known:
         text = text.replace(secret, REMOVED)
+    return text
+
+
+def without_formats(text: str) -> str:
+    """Returns the text with ``REMOVED`` in place of the secrets that have a recognizable format."""
     for pattern in _SECRET_FORMATS:
         text = pattern.sub(lambda match: match[1] + REMOVED, text)
     return text
@@ -99,34 +101,40 @@ def _redact_named(text: str, name: re.Pattern[str], value: re.Pattern[str]) -> s
     return "".join([*parts, text[copied_up_to:]])
 
 
-def without_tokens(url: str) -> str:
-    """Returns the URL with ``REMOVED`` in place of each path segment that looks like a token."""
-    return _TOKEN_IN_PATH.sub(REMOVED, url)
-
-
-def secrets_of(data: Any) -> list[str]:
-    """Returns the values stored under secret names anywhere in the JSON data, longest first. The caller removes them
-    from other texts, such as an error's message."""
-    secrets: set[str] = set()
+def secrets_of(data: Any) -> Iterator[str]:
+    """Yields the values stored under secret names anywhere in the JSON data."""
     todo = [(False, data)]
-    while todo and len(secrets) < MAX_SECRETS:
+    while todo:
         secret, value = todo.pop()
         if isinstance(value, dict):
             todo += [(is_secret(str(name)), part) for name, part in value.items()]
         elif isinstance(value, list):
             todo += [(secret, part) for part in value]
-        elif secret and isinstance(value, str) and len(value) <= MAX_SECRET_LENGTH:
+        elif secret and isinstance(value, str):
+            yield value
+
+
+def spellings_of(values: Iterable[str]) -> set[str]:
+    """Returns the texts to search for in order to find these secret values, up to about ``MAX_SECRETS``."""
+    secrets: set[str] = set()
+    for value in values:
+        if len(secrets) >= MAX_SECRETS:
+            break
+        if len(value) <= MAX_SECRET_LENGTH:
             secrets |= {
                 spelling
                 for spelling in _spellings(value)
                 if len(spelling) >= MIN_SECRET_LENGTH and not _COMMON_VALUE.fullmatch(spelling)
             }
-    return sorted(secrets, key=len, reverse=True)
+    return secrets
 
 
 def _spellings(value: str) -> set[str]:
-    """Returns the forms in which a value may appear in a text: as given, unquoted, unescaped, and escaped for Python
-    or JSON. The Python SDK reports variables as their ``repr``."""
+    """Returns the forms in which a value may appear in a text: as given, unquoted, unescaped, and escaped for Python,
+    JSON or a URL. The Python SDK reports variables as their ``repr``."""
     quoted = _QUOTED.fullmatch(value)
     text = re.sub(r"\\(.)", r"\1", quoted[2]) if quoted else value
-    return {value, quoted[2] if quoted else value, text, repr(text)[1:-1], json.dumps(text)[1:-1]}
+    spellings = {value, quoted[2] if quoted else value, text, repr(text)[1:-1], json.dumps(text)[1:-1]}
+    if len(text) < MIN_SECRET_LENGTH or _COMMON_VALUE.fullmatch(text):
+        return spellings
+    return spellings | {quote(text, errors="replace"), quote_plus(text, errors="replace")}

@@ -4,6 +4,7 @@ Browsers send events too, so the input is untrusted: any value may be missing or
 
 import logging
 import re
+from collections.abc import Iterator
 from typing import Any
 
 Json = dict[str, Any]
@@ -129,6 +130,19 @@ def tags_of(event: Json) -> Json:
         return tags
     pairs = [pair for pair in as_list(tags) if isinstance(pair, list) and len(pair) == 2]
     return {name: value for name, value in pairs if isinstance(name, str)}
+
+
+def texts_in(data: Any) -> Iterator[str]:
+    """Yields the strings among the values of JSON data, in their order."""
+    todo = [data]
+    while todo:
+        value = todo.pop()
+        if isinstance(value, dict):
+            todo += reversed(value.values())
+        elif isinstance(value, list):
+            todo += reversed(value)
+        elif isinstance(value, str):
+            yield value
 
 
 def as_dict(value: Any) -> Json:

@@ -1,24 +1,25 @@
 """The pages that show errors. Only staff may see them, unless the setting ERRORS_VISIBLE_TO names a function that
-decides."""
+decides. Messages and reports also need the permission to see payloads."""
 
 import time
+from typing import Any
 from urllib.parse import urljoin
 
 import msgspec
 from django.core.exceptions import BadRequest
 from django.core.paginator import Paginator
-from django.db.models import QuerySet
+from django.db.models import Max, QuerySet
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect
 from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods
 
-from postroom.django.toolkit import on_primary, visible_to
+from postroom.django.toolkit import may_see_payloads, on_primary, visible_to
 from postroom.processors.old_names import render
 from postroom.processors.pages import local
 
 from .models import ErrorKind, ErrorSample
-from .queues import Report
+from .queues import Report, errors
 
 PAGE_SIZE = 50
 
@@ -38,6 +39,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         _apply_action(_selected(kinds, request.POST), request.POST)
         return redirect(request.get_full_path())
     page = Paginator(kinds.order_by("-last_seen", "kind"), PAGE_SIZE).get_page(request.GET.get("page"))
+    _hide_messages(request.user, list(page))
     context = {
         "root": request.path,
         "resolved": resolved,
@@ -47,6 +49,35 @@ def overview(request: HttpRequest) -> HttpResponse:
         "now": str(time.time()),
     }
     return render(request, "errors/overview.html", context)
+
+
+def _hide_messages(user: Any, kinds: list[ErrorKind]) -> None:
+    """Leaves only the exception's type and its place in the code of each kind whose latest report the user may not
+    see. The kinds are not saved."""
+    samples = on_primary(ErrorSample.objects).filter(kind__in=kinds)
+    latest = samples.values("kind").annotate(latest=Max("pk")).values_list("latest", flat=True)
+    reports = {sample.kind_id: _decode(sample) for sample in samples.filter(pk__in=list(latest))}
+    for kind in kinds:
+        report = reports.get(kind.kind)
+        if _may_read(user, report):
+            continue
+        kind.message = ""
+        if report is None or kind.public or kind.place == report.url[:300]:
+            kind.place = ""  # it may be the address of a page
+        if report is None:
+            kind.title = "Error"
+        elif not report.exceptions:
+            kind.title = "Log message"
+
+
+def _may_read(user: Any, report: Report | None) -> bool:
+    """Returns whether the user may see the payloads of the failed job's queue, or else those of ``errors``."""
+    queue = report and (report.queue or report.details.get("queue"))
+    return may_see_payloads(user, queue or errors.name)
+
+
+def _decode(sample: ErrorSample) -> Report:
+    return msgspec.json.decode(sample.report, type=Report)
 
 
 def _selected(kinds: QuerySet[ErrorKind], form: QueryDict) -> QuerySet[ErrorKind]:
@@ -81,7 +112,11 @@ def error(request: HttpRequest, kind: str) -> HttpResponse:
     samples = list(on_primary(ErrorSample.objects).filter(kind=error_kind).order_by("-pk"))
     wanted_id = request.GET.get("report")
     sample = next((row for row in samples if str(row.pk) == wanted_id), samples[0] if samples else None)
-    report = msgspec.json.decode(sample.report, type=Report) if sample else None
+    report = _decode(sample) if sample else None
+    is_readable = _may_read(request.user, report)
+    if not is_readable:
+        sample = report = None
+    _hide_messages(request.user, [error_kind])
     context = {
         "root": root,
         "error": error_kind,
@@ -91,6 +126,7 @@ def error(request: HttpRequest, kind: str) -> HttpResponse:
         "samples": [(row.pk, local(row.at)) for row in samples],
         "sample": sample,
         "report": report,
+        "is_readable": is_readable,
         "exceptions": [
             (exception, [(frame, list(enumerate(frame.source, frame.first))) for frame in exception.frames[::-1]])
             for exception in (report.exceptions[::-1] if report else ())

@@ -2,6 +2,7 @@
 
 import logging
 from collections import defaultdict
+from dataclasses import replace
 
 import msgspec
 from django.db.models import F
@@ -16,6 +17,7 @@ from .models import ErrorKind, ErrorSample
 from .notifications import SMTP_TIMEOUT, announce, schedule_mail, send_mail
 from .old_data import is_same_error
 from .queues import About, ErrorOccurrences, NotificationRequest, Report, browser_errors, error_news, errors
+from .redaction import redacted
 from .sentry_event import INFO_LEVELS
 from .source_maps import with_sources
 
@@ -57,6 +59,7 @@ class ErrorWorker(BatchWorker[ErrorOccurrences]):
     that is delivered twice is counted once."""
 
     def consume_batch(self, events: list[ErrorOccurrences]) -> None:
+        events = [replace(event, report=redacted(event.report)) for event in events]
         with atomic_for(ErrorKind):
             by_kind = _group_by_kind(events)
             _evict_kinds(by_kind)

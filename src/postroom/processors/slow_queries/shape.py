@@ -1,8 +1,10 @@
 """Normalizes SQL to its shape, which is equal for queries that differ only in their values."""
 
 import re
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import pairwise
+
+from django.apps import apps
 
 
 def _token_pattern(comment: str, name: str, string: str) -> re.Pattern[str]:
@@ -30,6 +32,12 @@ _MYSQL = _token_pattern(
     name=r"`[^`]*(?:`|$)",
     string=r"""'(?:[^'\\]|''|\\.)*(?:'|\\?$) | "(?:[^"\\]|""|\\.)*(?:"|\\?$)""",
 )
+_DOUBLE_QUOTED = re.compile(
+    r"""(?P<before>\.|\b(?:(?<!DISTINCT\ )FROM|JOIN|INTO|UPDATE|AS|TABLE|INDEX|SAVEPOINT)\ )?
+        (?P<text>"(?:[^"]|"")*+(?:"|$))(?=(?P<after>\.)|)""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches text in double quotes. With ``before`` or ``after``, it stands where only a name can."""
 _OPERATOR = re.compile(r" ?(->>?|#>>?|@>|<@|<->|[<>=!]=|<>|[<>=]|\|\||,) ?")
 _TYPE = (
     r'(?:double precision|(?:character|bit) varying|(?:timestamp|time)\b(?:\(\?\))? with(?:out)? time zone|[\w."]+)'
@@ -60,7 +68,10 @@ def shape_of(sql: str, vendor: str) -> str:
     repeat for each of many values are collapsed. ``vendor`` is that of Django's connection."""
     pattern = _MYSQL if vendor == "mysql" else _STANDARD
     sql = pattern.sub(lambda match: {"comment": " ", "value": "?"}.get(match.lastgroup or "", match[0]), sql)
-    sql = _OPERATOR.sub(r" \1 ", " ".join(sql.split())).replace(" , ", ", ")
+    sql = " ".join(sql.split())
+    if vendor == "sqlite":
+        sql = _without_double_quoted_values(sql)
+    sql = _OPERATOR.sub(r" \1 ", sql).replace(" , ", ", ")
     sql = _CONSTANT.sub(" = ?", _SIGN.sub("", _CAST.sub("", sql.rstrip("; "))))
     for _ in range(2):  # a list may contain lists
         sql = _ROWS.sub("(…)", _LIST.sub("(…)", sql))
@@ -69,6 +80,21 @@ def shape_of(sql: str, vendor: str) -> str:
     if " OR " in sql or " UNION ALL " in sql:
         sql = _ALTERNATIVES.sub(r"\1\2…", sql)
     return _GENERATED_NAMES.sub(lambda name: f"{name[1] or '_django_curs'} …", sql)
+
+
+def _without_double_quoted_values(sql: str) -> str:
+    """Returns the query with ``?`` for each text in double quotes that is not known to be a name. SQLite reads such
+    a text as a string unless a column has that name."""
+    names = {match["text"] for match in _DOUBLE_QUOTED.finditer(sql) if match["before"] or match["after"]}
+    names |= _quoted_columns()
+    return _DOUBLE_QUOTED.sub(lambda match: match[0] if match["text"] in names else "?", sql)
+
+
+@cache
+def _quoted_columns() -> set[str]:
+    """Returns the names of the columns of all models, in double quotes."""
+    models = apps.get_models(include_auto_created=True)
+    return {f'"{field.column}"' for model in models for field in model._meta.fields}
 
 
 def _collapse_repeats(sql: str, word: str, ends: tuple[str, ...]) -> str:

@@ -1,5 +1,5 @@
 """The pages that show slow queries. Only staff may see them, unless the setting SLOW_QUERIES_VISIBLE_TO names a
-function that decides."""
+function that decides. The name of a query's user also needs the permission to see payloads."""
 
 import re
 from urllib.parse import urljoin
@@ -12,13 +12,14 @@ from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods, require_safe
 from sqlparse.exceptions import SQLParseError
 
-from postroom.django.toolkit import on_primary, visible_to
+from postroom.django.toolkit import may_see_payloads, on_primary, visible_to
 from postroom.processors.old_names import render
 from postroom.processors.pages import local
 from postroom.processors.users import find_users
 
 from .durations import percentile
 from .models import SlowQuery
+from .queues import slow_queries
 
 PAGE_SIZE = 50
 
@@ -48,6 +49,8 @@ def query(request: HttpRequest, kind: str) -> HttpResponse:
     if request.method == "POST":
         slow_query.delete()
         return redirect(root)
+    if not may_see_payloads(request.user, slow_queries.name):
+        slow_query.user = ""
     context = {
         "root": root,
         "query": slow_query,

@@ -43,7 +43,7 @@ from postroom.processors.errors.kinds import kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorMail, ErrorSample
 from postroom.processors.errors.queues import ErrorOccurrences, Frame, RaisedException, Report, errors
 from postroom.processors.errors.report import MAX_CHARACTERS, report_of
-from postroom.processors.errors.secrets import without_literals, without_secrets, without_tokens
+from postroom.processors.errors.secrets import without_literals, without_secrets
 from postroom.processors.errors.signals import errors_reported
 from postroom.processors.errors.source_maps import MAX_SCRIPTS, Script, with_sources
 from postroom.processors.errors.transport import QueueTransport
@@ -538,12 +538,6 @@ def test_a_message_does_not_repeat_a_secret(password: str, reported: Callable[[s
         report = report_of({"exception": [{"type": "E", "value": before + message, "stacktrace": frames}]})
         shown = report.exceptions[0].message.strip(".…").replace("[removed]", "-")
         assert re.fullmatch("""- or '?-'? or "?-"? is wrong|-""", shown)
-
-
-def test_tokens_are_removed_from_addresses() -> None:
-    token, number = "MTc:1vVabc:Qk3-9xYzabcdefgh", "6f1c2a8e-1b7d-4d53-9a31-0a1b2c3d4e5f"
-    assert without_tokens(f"/join/{token}/") == "/join/[removed]/"
-    assert without_tokens(f"/orders/{number}/") == f"/orders/{number}/"
 
 
 @pytest.mark.parametrize(

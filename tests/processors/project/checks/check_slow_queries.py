@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.contrib.auth.models import User
-from django.db import connection, connections
+from django.contrib.auth.models import Group, User
+from django.db import connection, connections, transaction
 from django.db.backends.postgresql.base import DatabaseWrapper
+from django.db.models import Count, F, Max, Sum
 from django.http import HttpRequest, HttpResponse
 from django.test import AsyncClient, Client
+from django.test.utils import CaptureQueriesContext
 from django.urls import include, path
 from psycopg import sql as psycopg_sql
 
@@ -330,6 +332,36 @@ def test_the_shape_of_any_query_is_found_quickly() -> None:
 def test_the_shape_of_a_mysql_query_has_no_values() -> None:
     sql = r"""SELECT `a` FROM b WHERE x = 'it\'s' AND y = "ada" AND z = "\"bob" # carol"""
     assert shape_of(sql, "mysql") == "SELECT `a` FROM b WHERE x = ? AND y = ? AND z = ?"
+
+
+@pytest.mark.parametrize(
+    ("sql", "shape"),
+    [
+        ('SELECT "email" FROM "auth_user" WHERE x = "Ada ""L"""', 'SELECT "email" FROM "auth_user" WHERE x = ?'),
+        ('SELECT 1 FROM t WHERE x IN ("ada", "bob") OR "eve" = y', "SELECT ? FROM t WHERE x IN (…) OR ? = y"),
+        ('INSERT INTO "t" ("email") VALUES ("ada")', 'INSERT INTO "t" ("email") VALUES (…)'),
+        ('SELECT "t"."a" AS "b" FROM "t" ORDER BY "b"', 'SELECT "t"."a" AS "b" FROM "t" ORDER BY "b"'),
+        ('SELECT x FROM t WHERE x IS DISTINCT FROM "ada"', "SELECT x FROM t WHERE x IS DISTINCT FROM ?"),
+        ('SELECT x FROM t WHERE x LIKE "cut', "SELECT x FROM t WHERE x LIKE ?"),
+    ],
+)
+def test_the_shape_of_a_sqlite_query_has_no_values_in_double_quotes(sql: str, shape: str) -> None:
+    assert shape_of(sql, "sqlite") == shape
+
+
+def test_the_queries_of_the_orm_keep_their_names_on_sqlite() -> None:
+    with CaptureQueriesContext(connection) as queries, transaction.atomic():
+        ada = User.objects.create(username="ada")
+        ada.groups.add(Group.objects.create(name="staff"))
+        User.objects.update(email=F("username"))
+        counted = User.objects.annotate(number=Count("groups")).filter(groups__in=Group.objects.all())
+        counted.order_by("number")[:5].aggregate(Sum("number"), Max("last_login"))
+        Group.objects.bulk_create(
+            [Group(id=1, name="new")], update_conflicts=True, update_fields=["name"], unique_fields=["id"]
+        )
+        ada.delete()
+    for query in queries:
+        assert shape_of(query["sql"], "sqlite") == shape_of(query["sql"], "postgresql")
 
 
 def test_percentiles_are_accurate_to_six_percent() -> None:
