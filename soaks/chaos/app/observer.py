@@ -125,7 +125,7 @@ def look(results: bool) -> State:
 
 def checkpoints() -> dict[str, list[str]]:
     """Reads the tables of results directly, because no command shows the rows of a flow that has ended."""
-    query = "SELECT queue, event, step FROM {} WHERE step <> ''"
+    query = "SELECT queue, event, step FROM {} WHERE step NOT IN ('', '!|arguments')"  # The hashes are kept.
     rows = database.rows(query.format("postroom_results"))
     if (table := broker().results) is not None:
         rows += table(query.format("results"), (), False)

@@ -27,6 +27,7 @@ from postroom import (
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
+from postroom.extensions.results.argument_hashes import ARGUMENTS
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events import dead
@@ -82,10 +83,11 @@ def number_of(row: Row) -> int:
 
 
 def left_over() -> int:
-    """Rows that are not the outcome of a flow."""
+    """Rows that are neither the outcome of a flow nor the hashes of its arguments."""
     table = broker().results
     assert table is not None
-    return int(table("SELECT count(*) FROM results WHERE step <> '' OR state < 2", (), False)[0][0])
+    statement = "SELECT count(*) FROM results WHERE step <> %s AND (step <> '' OR state < 2)"
+    return int(table(statement, (ARGUMENTS,), False)[0][0])
 
 
 def test_finished_steps_are_not_run_again(postroom: Room) -> None:

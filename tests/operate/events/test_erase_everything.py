@@ -273,8 +273,9 @@ def test_python_reports_that_no_setting_names_the_application(local: Project, ca
 
 
 def test_a_positional_argument_of_unknown_name_is_reported(local: Project) -> None:
-    """The history keeps the id, but not which argument it was."""
-    shop = Shop(local, "ids")
+    """The history keeps the id, but not which argument it was. Only Postroom's own backend would know that."""
+    (local.folder / "celery_results").mkdir()
+    shop = Shop(local, "ids", backend=f"file://{local.folder}/celery_results")
     shop.run("celery_task_with_text.delay(4711, 'hello')")
     shop.work()
     assert shop.erase("order=4711") == []

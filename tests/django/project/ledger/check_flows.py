@@ -18,6 +18,7 @@ from postroom.core.runtime.runtime import broker
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.flows.messages import FlowNotification
+from postroom.extensions.results.argument_hashes import ARGUMENTS
 from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.events import flows
@@ -57,7 +58,7 @@ def entries() -> list[int]:
 
 def left_over() -> int:
     with connection.cursor() as cursor:
-        cursor.execute("SELECT count(*) FROM postroom_results WHERE step <> ''")
+        cursor.execute("SELECT count(*) FROM postroom_results WHERE step NOT IN ('', %s)", [ARGUMENTS])
         return int(cursor.fetchone()[0])
 
 

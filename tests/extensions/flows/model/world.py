@@ -20,6 +20,7 @@ from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import TOMBSTONE
 from postroom.extensions.results import results as results_module
+from postroom.extensions.results.argument_hashes import ARGUMENTS
 from testbed.simulator import system
 from testbed.simulator.kernel import Process, Waiters, current, exit_process
 from testbed.simulator.machine import simulate
@@ -231,7 +232,8 @@ class World:
 
     def check_table(self, letters):
         """Checks that ended flows have deleted the rows of their steps, and that all other rows expire."""
-        rows = self.table("SELECT event, step, item, body FROM results WHERE step <> ''", (), changes=False)
+        statement = "SELECT event, step, item, body FROM results WHERE step NOT IN ('', %s)"
+        rows = self.table(statement, (ARGUMENTS,), changes=False)
         known_ids = {event for (event,) in self.table("SELECT event FROM results WHERE step = ''", (), changes=False)}
         cancelled_ids = {
             flow.id for flow in self.journal.flows.values() if flow.cancelled_at or flow.perhaps_cancelled
