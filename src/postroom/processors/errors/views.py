@@ -56,7 +56,8 @@ def _hide_messages(user: Any, kinds: list[ErrorKind]) -> None:
     see. The kinds are not saved."""
     samples = on_primary(ErrorSample.objects).filter(kind__in=kinds)
     latest = samples.values("kind").annotate(latest=Max("pk")).values_list("latest", flat=True)
-    reports = {sample.kind_id: _decode(sample) for sample in samples.filter(pk__in=list(latest))}
+    stored = samples.filter(pk__in=list(latest)).values_list("kind", "report")
+    reports = {kind: _decode(text) for kind, text in stored}
     for kind in kinds:
         report = reports.get(kind.kind)
         if _may_read(user, report):
@@ -76,8 +77,8 @@ def _may_read(user: Any, report: Report | None) -> bool:
     return may_see_payloads(user, queue or errors.name)
 
 
-def _decode(sample: ErrorSample) -> Report:
-    return msgspec.json.decode(sample.report, type=Report)
+def _decode(text: str) -> Report:
+    return msgspec.json.decode(text, type=Report)
 
 
 def _selected(kinds: QuerySet[ErrorKind], form: QueryDict) -> QuerySet[ErrorKind]:
@@ -112,7 +113,7 @@ def error(request: HttpRequest, kind: str) -> HttpResponse:
     samples = list(on_primary(ErrorSample.objects).filter(kind=error_kind).order_by("-pk"))
     wanted_id = request.GET.get("report")
     sample = next((row for row in samples if str(row.pk) == wanted_id), samples[0] if samples else None)
-    report = _decode(sample) if sample else None
+    report = _decode(sample.report) if sample else None
     is_readable = _may_read(request.user, report)
     if not is_readable:
         sample = report = None
