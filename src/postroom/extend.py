@@ -48,6 +48,7 @@ To connect an ORM
     Implement ``ApplicationDatabase``, with its ``InboxStore``, ``AsyncBridge`` and ``UncommittedPublish``. A
     ``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that
     for a connection. Each outbox is an ``OutboxSource`` that opens an ``OutboxDatabase``: see ``relayed_sources``.
+    ``check_origin`` holds back what a copied database has inherited.
     ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
     ``StatementWatch`` let a time limit cancel a statement.
 To work in batches
@@ -379,7 +380,7 @@ else:
             ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
-            ".core.relay.sources": ("OutboxSource", "relayed_sources"),
+            ".core.relay.sources": ("OutboxSource", "check_origin", "relayed_sources"),
             ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "AsyncBridge", "InboxStore", "UncommittedPublish"),

@@ -90,7 +90,8 @@ STATES: Final = {
     CheckState.NOT_CONSUMING: StateRow(
         "A worker is connected, but cannot run jobs.", QUEUE_WORKERS, checks="consumers worker"
     ),
-    CheckState.OTHER_PROJECT: StateRow("Another project's workers use the queue.", QUEUE_WORKERS, checks="worker"),
+    CheckState.OTHER_PROJECT: StateRow("A queue belongs to another project."),
+    CheckState.HELD_BACK: StateRow("Jobs from the original of this database are held back."),
     CheckState.NO_ANSWER: StateRow("A worker is not responding.", QUEUE_WORKERS, checks="worker"),
     CheckState.NO_FIGURES: StateRow("The broker has no statistics for the queue.", checks="consumers queues worker"),
     CheckState.NO_BROKER: StateRow("The broker is unreachable."),

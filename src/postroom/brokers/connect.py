@@ -33,13 +33,15 @@ def connect(
     program: str = "python",
     publish_timeout: float = 5.0,
     has_database: bool = False,
+    environment: str | None = None,
 ) -> "Broker":
     """Returns the broker for ``url``, which connects on first use. Raises SettingsError for an invalid URL, and
     Unsupported on Windows, unless the broker is in memory.
 
     ``secrets`` is the file with the password, and ``management`` the URL of RabbitMQ's management API.
     ``current_url`` is called for newer credentials when PostgreSQL refuses those of ``url``. ``program`` names this
-    process to the server. With ``has_database``, errors suggest the application's database as the broker."""
+    process to the server. With ``has_database``, errors suggest the application's database as the broker. PostgreSQL
+    holds back what was stored in another ``environment``."""
     kind = _kind_of(url, has_database=has_database)
     if kind == "sqlite":
         from .sqlite.broker import SQLiteBroker
@@ -52,7 +54,7 @@ def connect(
     if kind == "postgresql":
         with _needing_psycopg():
             from .postgresql.broker import PostgreSQLBroker
-        return PostgreSQLBroker(url, secrets, current_url, publish_timeout)
+        return PostgreSQLBroker(url, secrets, current_url, publish_timeout, environment)
     from .memory import MemoryBroker
 
     return MemoryBroker(url)

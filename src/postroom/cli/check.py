@@ -248,8 +248,8 @@ def _format_status(status: Problem) -> str:
     monitoring system passes the text on."""
     text = f"{status.subject}: {status.sentence()} [{status.state.value}]"
     if status.remedy:
-        text += f"; next: {typed(status.remedy)}"
-    return _one_line(text)
+        text += f"; next: {status.remedy}"
+    return _one_line(typed(text))
 
 
 def _one_line(text: str) -> str:

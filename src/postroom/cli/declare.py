@@ -8,7 +8,7 @@ from typing import Any
 
 from postroom.base.text.printable import show
 from postroom.base.wire.reserved_names import records_starts
-from postroom.base.wire.stream import CANCELLED
+from postroom.base.wire.stream import CANCELLED, OWNERS
 from postroom.brokers.base import Broker
 from postroom.core.consumer.recording.metrics_records import METRICS
 from postroom.core.consumer.recoveries.orphans import STREAM as ORPHANS
@@ -51,7 +51,7 @@ def run(args: Any) -> None:
 def _streams(queues: list[str], broker: Broker) -> Iterator[str]:
     """Yields the names of the streams that these queues need, or of all streams in use if no queue is given."""
     if not queues:
-        yield from (METRICS, UNRECORDED)
+        yield from (METRICS, UNRECORDED, OWNERS)
         if settings().history is None and broker.history_tables() is None:
             yield HISTORY
         if settings().live_secret is not None:

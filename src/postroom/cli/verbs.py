@@ -37,6 +37,7 @@ GROUPS = {
         "purge_queue": "delete the jobs that wait in a queue, or its dead letters",
         "erase": "erase a person's data from all queues, the history and the results",
         "move": "move the jobs of another broker into this one",
+        "adopt": "run or discard the jobs that are held back in a copied database",
     },
     "Set up and monitor": {
         "doctor": "find what is wrong with your set-up, and say how to fix it",

@@ -1,6 +1,11 @@
-"""Says how to get a missing table of Postroom's, which depends on whether ``migrate`` is running."""
+"""Follows ``migrate``: records the database's origin after it, and says how to get a missing table of Postroom's."""
 
 from typing import Any, Final
+
+from django.db import connections
+
+from postroom.base.databases.origin import record_origin
+from postroom.base.databases.tables import RESULTS
 
 DEPENDENCY: Final = '("postroom", "0003_results")'
 """The migration after which all tables exist."""
@@ -14,6 +19,10 @@ def note_start(using: str, **kwargs: Any) -> None:
 
 def note_end(using: str, **kwargs: Any) -> None:
     _aliases.discard(using)
+    database = connections[using]
+    if database.vendor == "postgresql" and RESULTS in database.introspection.table_names():
+        with database.cursor() as cursor:
+            cursor.execute(record_origin(RESULTS))
 
 
 def advise_on_missing_table(alias: str) -> str:

@@ -148,30 +148,6 @@ def test_a_move_by_logical_replication_keeps_all_events(site: PostgreSQL, queue:
     site.server.drop(moved)
 
 
-@pytest.mark.medium
-def test_the_documented_copy_to_staging_has_none_of_productions_events(postgres_server: Postgres, queue: str) -> None:
-    postgres_server.create(original := new_queue())
-    production, staging = Site(), Site()
-    production.url = postgres_server.address(original)
-    production.broker().publish(queue, messages(2), 0, 30)
-    postgres_server.execute(
-        "CREATE TABLE public.orders AS SELECT 7 AS id; CREATE TABLE public.postroom_outbox AS SELECT 1", original
-    )
-    dump = run_program(
-        "pg_dump", "--exclude-schema=postroom*", "--exclude-table-data=postroom_outbox", production.url
-    )
-    postgres_server.restore(copy := new_queue(), dump.encode())
-    staging.url = postgres_server.address(copy)
-    assert postgres_server.value("SELECT id FROM orders", copy) == 7
-    assert postgres_server.value("SELECT count(*) FROM postroom_outbox", copy) == 0
-    staging.broker().publish(queue, own := messages(1), 0, 30)
-    assert ids(staging.consumer().take(queue, 1, prefetch=10)) == ids(own)
-    assert (staging.broker().figures(queue).ready, production.broker().figures(queue).ready) == (0, 2)
-    for each, name in ((production, original), (staging, copy)):
-        each.end()
-        postgres_server.drop(name)
-
-
 def _events(server: Postgres, site: PostgreSQL) -> int:
     with psycopg.connect(server.address(site.database)) as connection:
         ((count,),) = connection.execute("SELECT count(*) FROM postroom.events").fetchall()

@@ -99,7 +99,7 @@ def test_a_missing_declaration_is_reported_with_the_account_that_may_make_it(
 ) -> None:
     """And a worker may be kept to its own queues."""
     accounts.start_over()
-    own = r"^(amq\.gen.*|postroom\..*|cancelled\.stream|plain)$"
+    own = r"^(amq\.gen.*|postroom\..*|(cancelled|owners)\.stream|plain)$"
     assert own.replace("plain", "receipts|invites") in DETAILS.read_text("utf-8")
     wide = accounts.permissions["shop-worker"]
     accounts.node.set_permissions("prod", "shop-worker", *wide[:2], own)

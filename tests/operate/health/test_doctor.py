@@ -255,9 +255,9 @@ def test_the_release_of_another_project_is_not_compared(local: Project) -> None:
     worker = local.start("worker", "--app", "blog")
     try:
         eventually(lambda: '"consumers":1' in local.command("queues", "export", "--json").out, worker)
-        findings = _run_doctor(local, status=0)
+        findings = _run_doctor(local, status=1)
     finally:
         worker.terminate()
         worker.communicate(timeout=TIMEOUT)
-    assert _finding_with(findings, "Another project's workers")
+    assert _finding_with(findings, "Another project owns 1 queue")
     assert "of the blog" not in str(findings)

@@ -84,7 +84,7 @@ def row_count(cursor: Any) -> int:
 
     In psycopg's pipeline mode it is -1 until the result is fetched, so this waits for the result, and raises the
     statement's error. It does not synchronise the pipeline, which in autocommit would commit it."""
-    if cursor.rowcount < 0 and hasattr(cursor, "pgresult"):
+    if cursor.rowcount < 0 and hasattr(cursor, "pgresult") and cursor.pgresult is None:
         try:
             cursor.fetchone()
         except Exception:

@@ -8,7 +8,8 @@ from msgspec import Struct
 
 from postroom.errors import PostroomError
 
-from .tables import COLUMNS, INDEXES, TABLES
+from .origin import record_origin
+from .tables import COLUMNS, INDEXES, RESULTS, TABLES
 
 SUPPORTED = "PostgreSQL (psycopg, psycopg2), MariaDB or MySQL (mysqlclient, PyMySQL, mariadb) and SQLite (sqlite3)"
 
@@ -91,6 +92,8 @@ class Dialect(Struct, frozen=True):
             tables = self.missing_tables(execute)
         for statement in self.create_statements(tables):
             execute(statement)
+        if RESULTS in tables and self.vendor == "postgresql":
+            execute(record_origin(RESULTS))
 
     def missing_tables(self, execute: Callable[[str], Sequence[Any]]) -> list[str]:
         """Returns the names of Postroom's tables that the database lacks."""

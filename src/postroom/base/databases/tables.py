@@ -12,6 +12,9 @@ RELAY: Final = "postroom_relay"
 INBOX: Final = "postroom_inbox"
 RESULTS: Final = "postroom_results"
 
+HEARTBEAT_TIMEOUT: Final = 30.0
+"""Seconds without a heartbeat after which a relay counts as dead."""
+
 COLUMNS: Final = {
     OUTBOX: (
         "id {id}",

@@ -18,7 +18,6 @@ from .report import (
     ConsumerReport,
     RunningEventReport,
     backlog,
-    find_other_project,
     main_occupant,
     pooled_capacity,
     time_to_clear,
@@ -69,6 +68,7 @@ class CheckState(enum.StrEnum):
     NO_QUEUE = "no-queue"
     NOT_CONSUMING = "not-consuming"
     OTHER_PROJECT = "other-project"
+    HELD_BACK = "held-back"
     NO_ANSWER = "no-answer"
     NO_FIGURES = "no-figures"
     NO_BROKER = "no-broker"
@@ -258,8 +258,6 @@ def judge_consumers(observation: QueueObservation, thresholds: CheckThresholds) 
         mean = pooled_capacity(observation.reports).mean
         if event.seconds > long_running_threshold(event.limit, mean):
             return Judgement(Level.WARNING, CheckState.LONG_RUNNING, event.seconds)
-    if any(find_other_project(observation.reports, report.project) for report in observation.reports):
-        return Judgement(Level.WARNING, CheckState.OTHER_PROJECT)
     return _judge_healthy(observation)
 
 

@@ -1,7 +1,7 @@
 """The status reports of consumers, and the estimate of a queue's drain time."""
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Final, Literal, NamedTuple
 
@@ -309,17 +309,6 @@ def main_occupant(reports: Sequence[ConsumerReport]) -> Occupant | None:
         events[occupant.queue] += occupant.events
     top_occupant = max(occupants, key=lambda occupant: (events[occupant.queue], occupant.longest.seconds))
     return Occupant(top_occupant.queue, events[top_occupant.queue], top_occupant.longest)
-
-
-def find_other_project(reports: Sequence[ConsumerReport], project: Collection[str]) -> ConsumerReport | None:
-    """Returns the first report whose project has no name in common with ``project``, or None. An empty project is
-    unknown, and is never taken for another one."""
-    if not project:
-        return None
-    for report in reports:
-        if report.project and set(project).isdisjoint(report.project):
-            return report
-    return None
 
 
 def time_to_clear(ready: int, reports: Sequence[ConsumerReport]) -> float | None:

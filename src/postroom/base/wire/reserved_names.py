@@ -5,6 +5,10 @@ from typing import Final
 
 SCHEDULES: Final = "postroom.schedules"
 """The queue of the schedules that are set at run time."""
+PENDING_SCHEDULES: Final = f"{SCHEDULES}:pending"
+"""The queue name in the rows of those changes of schedules that are committed, but not applied yet."""
+HELD_BACK_STEP: Final = "!-held-back"
+"""The step of the row which says that a flow has begun in the original of this database."""
 CONTROLS: Final = "postroom:controls"
 """The destination of changes to limits and pauses. The broker stores them at once, so it is not a real queue."""
 CELERY_PREFIX: Final = "celery."

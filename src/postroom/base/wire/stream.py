@@ -1,5 +1,6 @@
 """Streams, which every broker offers beside its queues: their names, limits and entries, and how they are read."""
 
+import math
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
@@ -25,6 +26,9 @@ MAX_STREAM_SIZE = 1_000_000_000
 
 CANCELLED = "cancelled" + STREAM_SUFFIX
 """The stream that lists cancelled events, on brokers that cannot delete a waiting event."""
+
+OWNERS = "owners" + STREAM_SUFFIX
+"""The stream that says which project each queue belongs to."""
 
 
 class Entry(Struct, frozen=True):
@@ -68,6 +72,11 @@ class StreamReader(Protocol):
 def is_stream(name: str) -> bool:
     """Returns whether ``name`` is the name of a stream rather than a queue."""
     return name.endswith(STREAM_SUFFIX)
+
+
+def stream_retention(stream: str) -> float:
+    """Returns the seconds for which a stream in a table keeps its entries. RabbitMQ keeps a small stream whole."""
+    return math.inf if stream == OWNERS else STREAM_RETENTION
 
 
 def max_stream_size(stream: str) -> int:

@@ -87,6 +87,11 @@ class Administration(ABC):
     def resume(self, queue: str) -> None:
         self.set_paused(queue, paused=False)
 
+    def release_held_back(self, *, discard: bool) -> dict[str, int]:
+        """Adopts or discards what is held back because the broker's database is a copy, and returns the number of
+        each kind of work. Raises BrokerError."""
+        return {}
+
     @abstractmethod
     def move_out(self, queue: str, receive: MoveCallback) -> None:
         """Passes all events of a queue to ``receive`` in batches: the ready ones in order, the delayed ones, then the

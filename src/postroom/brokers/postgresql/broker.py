@@ -8,6 +8,8 @@ from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import structs
+
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import end_of_prefix
@@ -26,6 +28,7 @@ from .controls import PostgreSQLControls
 from .drain import taker
 from .lanes import lane_of, queue_of
 from .link import Link
+from .origin import STORE
 from .pauses import SET_PAUSED
 from .publish import PostgreSQLPublisher
 from .replies import PostgreSQLReplies
@@ -70,9 +73,10 @@ class PostgreSQLBroker(TableBroker):
         secrets: str | None = None,
         current_url: Callable[[], str] | None = None,
         publish_timeout: float = 5.0,
+        environment: str | None = None,
     ) -> None:
         super().__init__()
-        self._server = address.server(url, secrets, current_url)
+        self._server = structs.replace(address.server(url, secrets, current_url), environment=environment)
         self.url = self._server.shown
         self._link = Link(self._server)
         self._publisher = PostgreSQLPublisher(self._server)
@@ -114,6 +118,15 @@ class PostgreSQLBroker(TableBroker):
 
         with faults.as_broker_error(self._server):
             return diagnose.hazards(self._link)
+
+    def describe_held_back(self) -> str:
+        return STORE.describe_held_back(self._rows)
+
+    def release_held_back(self, *, discard: bool) -> dict[str, int]:
+        with self._separate_connection() as connection:
+            counts = STORE.release(connection.execute, discard=discard)
+            connection.notify("")
+        return counts
 
     def risks(self) -> "Iterator[tuple[str, Finding]]":
         from . import diagnose

@@ -68,13 +68,14 @@ _SET_ROLE: Final = "SELECT set_config('role', $1, $2)"
 
 class Server(Struct, frozen=True):
     """The server and schema that store the queues. ``shown`` is the URL without its password, for messages. ``role``
-    is assumed after logging in."""
+    is assumed after logging in. ``environment`` is the setting of that name."""
 
     conninfo: str
     schema: str
     shown: str
     login: Credentials
     role: str | None = None
+    environment: str | None = None
 
     def __repr__(self) -> str:
         return f"Server({self.shown})"

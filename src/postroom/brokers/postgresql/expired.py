@@ -7,7 +7,7 @@ from typing import Final
 
 from psycopg import errors
 
-from postroom.base.wire.stream import STREAM_RETENTION, max_stream_size
+from postroom.base.wire.stream import max_stream_size, stream_retention
 
 from .connection import IMPATIENT, PostgreSQLConnection
 from .namespace import lock_number
@@ -91,7 +91,7 @@ def delete_expired(connection: PostgreSQLConnection) -> float:
         lock = lock_number(connection.server.schema, f"shorten {stream}")
         try:
             newly_numbered, deleted = numbered(
-                connection, stream, _SHORTEN, STREAM_RETENTION, max_stream_size(stream), lock
+                connection, stream, _SHORTEN, stream_retention(stream), max_stream_size(stream), lock
             )
         except errors.LockNotAvailable:
             continue  # a later call shortens this stream

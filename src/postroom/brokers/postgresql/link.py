@@ -13,6 +13,7 @@ from postroom.base.system.threads import new_lock
 
 from . import epoch, notifications, schema
 from .connection import PostgreSQLConnection, Server
+from .origin import STORE
 
 
 class Link:
@@ -50,6 +51,7 @@ class Link:
 
     def _prepare(self, connection: PostgreSQLConnection) -> None:
         schema.prepare(connection)
+        connection.execute(STORE.check(self.server.environment))
         epoch.ensure(connection)
 
     @contextmanager

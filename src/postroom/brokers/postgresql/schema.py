@@ -25,6 +25,7 @@ Entries of streams stay in ``entries``. ``offsets`` has their order, as ``offset
 import re
 from typing import TYPE_CHECKING, Final
 
+from postroom.base.databases.origin import record_origin
 from postroom.errors import BrokerError
 
 from . import cancellations, control_statements
@@ -382,6 +383,7 @@ IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = 'postroom.history'::regcla
 {HISTORY_RANGES.strip()};
 END IF;
 UPDATE postroom.version SET number = greatest(number, {VERSION});
+{record_origin("postroom.results")};
 PERFORM set_config('lock_timeout', '200ms', true);
 {indexes}PERFORM set_config('lock_timeout', previous_timeout, true);
 END

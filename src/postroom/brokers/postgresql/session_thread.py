@@ -13,6 +13,7 @@ from typing import Any, Final, cast
 
 import psycopg
 
+from postroom.base.databases.origin import log_held_back
 from postroom.brokers.lines.subscription import LinesState
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
@@ -31,6 +32,7 @@ from .lanes import LINES, QUESTION, SUBSCRIBERS, is_called, lanes, queue_of
 from .lines import PostgreSQLLines
 from .link import ListeningLink
 from .notification_rate import NotificationRate
+from .origin import STORE
 from .pauses import PAUSES
 from .promoter import Promoter
 from .round_trip import PendingResult
@@ -264,6 +266,8 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         active = [subscription for subscription in self._subscriptions.activate_all() if subscription.prefetch]
         queues = [subscription.queue for subscription in active]
         connection.execute(DECLARE, (queues,))  # first, so that a read-only server says that it is one
+        connection.execute(STORE.check(connection.server.environment, refuses_others=True))
+        log_held_back(STORE.describe_held_back(connection.execute))
         indexes.build_in_background(connection)
         began = time.monotonic()
         registration = liveness.register(connection, self._lease.name, self._lease.session)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from postroom.base.databases.batches import Batches, delete_in_batches
-from postroom.base.wire.stream import STREAM_RETENTION
+from postroom.base.wire.stream import stream_retention
 
 from . import faults
 from .connection import Handle
@@ -42,16 +42,16 @@ def clean_up(handle: Handle) -> Batches:
 
 
 def _trim_streams(handle: Handle) -> Batches:
-    before = time.time() - STREAM_RETENTION
+    now = time.time()
 
     def oldest(stream: str) -> object:
         with handle.reading() as connection:
-            return connection.execute(_OLD_ENTRIES, (stream, before, 1)).fetchall()
+            return connection.execute(_OLD_ENTRIES, (stream, now - stream_retention(stream), 1)).fetchall()
 
     def delete(stream: str) -> int:
         with handle.transaction(durable=False) as connection:
             statement = f'DELETE FROM streams WHERE "offset" IN ({_OLD_ENTRIES})'  # noqa: S608
-            return connection.execute(statement, (stream, before, TRIM_BATCH_SIZE)).rowcount
+            return connection.execute(statement, (stream, now - stream_retention(stream), TRIM_BATCH_SIZE)).rowcount
 
     stream = ""
     while True:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from postroom.base.wire.message import Message
-from postroom.base.wire.stream import STREAM_RETENTION, Entry, StreamChanged, max_stream_size
+from postroom.base.wire.stream import Entry, StreamChanged, max_stream_size, stream_retention
 from postroom.brokers.tables.columns import encoded, message
 
 from . import faults
@@ -43,7 +43,7 @@ def append(connection: sqlite3.Connection, stream: str, messages: Sequence[Messa
         headers = encoded(event.headers)
         size = len(event.body) + len(headers or "")
         connection.execute(_APPEND, (stream, size, event.published, event.id, headers, event.body))
-        connection.execute(_SHORTEN, (stream, time.time() - STREAM_RETENTION, max_stream_size(stream)))
+        connection.execute(_SHORTEN, (stream, time.time() - stream_retention(stream), max_stream_size(stream)))
 
 
 def entry(offset: int, *columns: Any) -> Entry:

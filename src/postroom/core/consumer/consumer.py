@@ -46,13 +46,13 @@ from .queue_selection import (
     require_support,
     select_queues,
     select_queues_after_reload,
+    without_foreign_queues,
 )
 from .recording.log import ConsumerLog
 from .recording.metrics import MetricsWriter
 from .recording.metrics_backlog import FEW_QUEUES
 from .reporting.backlog_log import BacklogLog
 from .reporting.health import HealthPages
-from .reporting.other_projects import look_for_other_projects
 from .reporting.status import StatusReporter
 from .reporting.systemd import SystemdNotifier
 from .reporting.unserved_queues import look_for_unserved
@@ -203,7 +203,7 @@ class Consumer:
     ) -> None:
         current_url = BrokerURL(Start(options.app, options.flags, sys.path, foreground=False), declared.broker)
         secrets = executors.release.lasting_path(declared.secrets)
-        self._broker = new_broker(declared.broker, secrets, current_url=current_url)
+        self._broker = new_broker(declared.broker, secrets, current_url=current_url, environment=declared.environment)
         if not self._broker.other_processes:
             raise SettingsError(
                 f"{self._broker.url} lives in one process, so nothing enqueued elsewhere would arrive here: "
@@ -368,6 +368,9 @@ class Consumer:
             await connect_with_timeout(self._session.open(), self._broker)
         else:
             await self._session.open()
+        self._initial_queues = await without_foreign_queues(
+            self._broker, self._initial_queues, self._declared.project
+        )
 
     def _log_start(self) -> None:
         if self._declared.broker_warning:
@@ -382,7 +385,6 @@ class Consumer:
             background.start(monitor.run())
         if self._options.preset.logs_backlogs:
             background.start(BacklogLog(self._broker, self._status.full_queues).run())
-        background.start(look_for_other_projects(self._broker, list(self._queues), self._declared.project))
         prefixes = {queue.policy.sibling_prefix for queue in self._initial_queues if queue.policy.sibling_prefix}
         if prefixes:
             background.start(look_for_unserved(self._broker, tuple(prefixes), self._queues))
@@ -401,7 +403,7 @@ class Consumer:
             self._stop.give_up(problem)
         self._stop.requested.set()
 
-    def _adopt_declarations(self, declared: Declared) -> list[QueueDeclaration]:
+    async def _adopt_declarations(self, declared: Declared) -> list[QueueDeclaration]:
         """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if they name
         another broker, or have options that this one cannot enforce."""
         self._sources.add(declared.source_folders)
@@ -409,6 +411,7 @@ class Consumer:
             raise SettingsError("the broker's URL or its secrets file has changed: restart the worker")
         queues = select_queues_after_reload(declared, self._options.queues)
         require_support(queues, self._broker)
+        queues = await without_foreign_queues(self._broker, queues, declared.project)
         self._declared = declared
         return queues
 

@@ -30,7 +30,7 @@ from postroom.errors import DeclarationError, UnknownQueue
 
 from .inline import InlineConsumer
 from .processes.housekeeping_timer import HousekeepingTimer
-from .queue_selection import QueueSelection, select_queues
+from .queue_selection import QueueSelection, select_queues, without_foreign_queues
 from .recording.log import ConsumerLog
 from .recording.metrics import MetricsWriter
 from .reporting.health import HealthPages
@@ -64,7 +64,7 @@ def run(
         search.finish()  # An unimported job may explain the error.
         raise
     search.start()
-    broker = new_broker(declared.broker, declared.secrets)
+    broker = new_broker(declared.broker, declared.secrets, environment=declared.environment)
     log = ConsumerLog(prints=prints)
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
@@ -75,6 +75,7 @@ def run(
         # The tasks that a lifespan has started run meanwhile.
         return handlers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
 
+    declarations = wait(without_foreign_queues(broker, declarations, declared.project))
     log.keep_history(broker, declared, declarations)
     consumer = InlineConsumer(broker, loop, wait, log)
     streams = sys.stdout, sys.stderr

@@ -1,19 +1,24 @@
 """Selects the queues that a consumer serves."""
 
+import asyncio
 import logging
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.system.threads import in_background
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.core.queues.groups import Groups, excluded_queues, expand_groups, groups_of
-from postroom.errors import NAME_THE_FACTORY, DeclarationError, UnknownQueue, did_you_mean, job_is_on
+from postroom.core.queues.ownership import claim_queues, describe_foreign_queues
+from postroom.errors import NAME_THE_FACTORY, BrokerError, DeclarationError, UnknownQueue, did_you_mean, job_is_on
 
 log = logging.getLogger("postroom")
 
+CLAIM_TIMEOUT: Final = 10.0  # seconds
 MAX_NAMES: Final = 3  # in one sentence
 HANDLER_LOCATIONS: Final = (
     "in the jobs.py or queue_processors.py of an installed Django app, or in the module that --app names"
@@ -89,6 +94,26 @@ def select_queues_after_reload(declared: Declared, selection: QueueSelection) ->
             "you no longer need it"
         )
     return remaining_queues
+
+
+async def without_foreign_queues(
+    broker: Broker, queues: list[QueueDeclaration], project: list[str]
+) -> list[QueueDeclaration]:
+    """Claims the queues for the project, and returns those that belong to no other one. Raises DeclarationError if
+    all of them do. If the broker cannot tell, it returns all, so that this causes no outage."""
+    claim = in_background(partial(claim_queues, broker, [queue.name for queue in queues], project))
+    try:
+        owners = await asyncio.wait_for(asyncio.wrap_future(claim), CLAIM_TIMEOUT)
+    except (BrokerError, TimeoutError) as error:
+        reason = str(error) or f"the broker did not answer within {CLAIM_TIMEOUT:g} s"
+        log.warning("this worker cannot check whether its queues belong to another project: %s", reason)
+        return queues
+    if not owners:
+        return queues
+    if len(owners) == len(queues):
+        raise DeclarationError(describe_foreign_queues(owners))
+    log.error("%s", describe_foreign_queues(owners))
+    return [queue for queue in queues if queue.name not in owners]
 
 
 def _without_excluded(

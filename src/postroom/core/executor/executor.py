@@ -280,6 +280,7 @@ def start_up(start: Start) -> Declared:
 
 
 def _declare(startup: Startup) -> Declared:
+    current().check_broker()
     configured = settings()
     extensions = current().extensions
     for extension in extensions.select(Extension.declare):
@@ -303,6 +304,7 @@ def _declare(startup: Startup) -> Declared:
         startup=startup,
         release=configured.release or "",
         history=configured.history_options,
+        environment=configured.environment,
         has_burial_listeners=bool(burial.observers(Interest.DEAD_LETTERS)),
     )
 

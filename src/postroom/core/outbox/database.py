@@ -16,15 +16,17 @@ from msgspec import Struct
 
 from postroom.base.databases.connections import override_attributes, row_count
 from postroom.base.databases.dialect import NOW, Dialect, dialect_of
-from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
+from postroom.base.databases.origin import application_store, log_held_back
+from postroom.base.databases.tables import HEARTBEAT_TIMEOUT, OUTBOX, RELAY, RESULTS, MissingTables
 from postroom.base.system.threads import sleep
 from postroom.base.system.windows import register_at_fork
 from postroom.brokers.mounts import find_location_problem
 from postroom.brokers.sqlite.sidecar_files import share
+from postroom.core.runtime.runtime import settings_without_broker
 from postroom.errors import OutboxError
 
 from .heartbeat_files import HeartbeatFiles
-from .rows import OutboxRow, row
+from .rows import OutboxRow, own_rows_since, row
 
 DELETE_TIMEOUT = 60.0
 """Seconds for which the deletion of published rows waits for other transactions on SQLite."""
@@ -38,8 +40,6 @@ SUFFIX = "-postroom-lock"
 """Appended to the path of an SQLite database to name its lock file."""
 
 HEARTBEAT_INTERVAL = 5.0
-HEARTBEAT_TIMEOUT = 30.0
-"""Seconds without a heartbeat after which a relay counts as dead."""
 
 MAX_WINDOW_BYTES = 16 << 20
 """No further row is read once the bodies in a window have this size."""
@@ -55,6 +55,8 @@ SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('trans
 # turned off, because this transaction lasts as long as a publish. Sorting is turned off, because if the table was
 # empty when it was last analysed, PostgreSQL would read and sort all rows of a queue for each window.
 # transaction_timeout exists since PostgreSQL 17.
+
+_MAY_READ_RESULTS = f"SELECT has_table_privilege(to_regclass('{RESULTS}'), 'SELECT')"
 
 _SESSION_TIMEOUTS = (
     "max_statement_time",
@@ -93,6 +95,7 @@ class OutboxDatabase:
         self._connection = connection
         self.dialect = dialect
         self._session: dict[str, str] = {}  # MariaDB's and MySQL's variables that were changed, with their old values
+        self._has_checked_origin = False
 
     @classmethod
     def open(cls, name: str, connect: Callable[[], Any]) -> Self:
@@ -139,6 +142,22 @@ class OutboxDatabase:
         if self.dialect.vendor == "mysql":
             return str(self.one("SELECT @@global.read_only")).upper() in ("0", "OFF")  # a word from MariaDB 12 on
         return True
+
+    def check_origin(self) -> None:
+        """Holds back the stored work if this is a copy of another PostgreSQL database, and logs that. Raises
+        OutboxError also if another environment uses the database. Only the first call costs anything."""
+        if self.dialect.vendor != "postgresql" or self._has_checked_origin:
+            return
+        environment = settings_without_broker().environment
+        self.do(application_store(own_rows_since()).check(environment, refuses_others=True))
+        self._has_checked_origin = True
+        log_held_back(self.describe_held_back())
+
+    def describe_held_back(self) -> str:
+        """Says what ``check_origin`` has held back, or returns an empty string."""
+        if self.dialect.vendor != "postgresql" or not self.one(_MAY_READ_RESULTS):
+            return ""
+        return application_store().describe_held_back(self.do)
 
     def backend_pid(self) -> int | None:
         """Returns the process id that PostgreSQL or a pooler has announced, or None if the driver does not tell."""
@@ -191,6 +210,7 @@ class OutboxDatabase:
         hours to notice that a machine has disappeared.
         """
         if self.dialect.vendor == "postgresql":
+            self.check_origin()
             return self._locked_in_transaction(queue, wait=wait, silence=silence)
         if self.dialect.vendor == "mysql":
             return self._locked_by_name(queue, wait=wait, silence=silence)

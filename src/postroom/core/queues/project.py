@@ -1,4 +1,4 @@
-"""Identifies the application by its packages, to detect two projects that use the same queues by mistake."""
+"""Identifies the application by its packages, by which ``ownership`` tells two projects apart."""
 
 import sys
 from pathlib import Path

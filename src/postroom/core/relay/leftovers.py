@@ -23,6 +23,7 @@ def forward_leftovers(source: OutboxSource, relay: str, attempts: Attempts) -> B
     try:
         with closing(source.open()) as database:
             if database.writable():
+                database.check_origin()
                 yield from _forward(database, relay if source.used else None, attempts)
     except MissingTables:
         return  # nothing can wait there, and the checks report it

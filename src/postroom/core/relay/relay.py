@@ -68,6 +68,7 @@ def _watch(source: OutboxSource, name: str, stopped: Callable[[float], bool]) ->
         try:
             with closing(source.open()) as database:
                 writable = database.writable()
+                database.check_origin()
                 beat_at = 0.0
                 while writable and not stopped(POLL_INTERVAL):
                     if time.monotonic() >= beat_at:

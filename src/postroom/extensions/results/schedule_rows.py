@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from postroom.base.databases.tables import RESULTS
 from postroom.base.wire.message import Message, new_id
-from postroom.base.wire.reserved_names import SCHEDULES
+from postroom.base.wire.reserved_names import PENDING_SCHEDULES, SCHEDULES
 from postroom.extend import Broker, Transaction, current
 
 from .results import IS_OWN, READ, WRITE, require_results
@@ -25,8 +25,7 @@ MARKS_RETENTION: Final = 30 * 86400.0
 """Seconds for which an older change is recognised as such."""
 
 _MARKS_QUEUE: Final = f"{SCHEDULES}:marks"
-_PENDING_QUEUE: Final = f"{SCHEDULES}:pending"
-SCHEDULE_QUEUES: Final = (SCHEDULES, _MARKS_QUEUE, _PENDING_QUEUE)
+SCHEDULE_QUEUES: Final = (SCHEDULES, _MARKS_QUEUE, PENDING_SCHEDULES)
 _NO_STATE: Final = 103
 """The ``state`` of marks and pending changes. It is no ``ScheduleState``."""
 _LAST_CHARACTER: Final = "\U0010ffff"
@@ -127,17 +126,17 @@ class ScheduleRows:
     def read_pending(self, name: str) -> list[PendingChange]:
         """Returns the pending changes of one schedule, oldest first."""
         return _decode_pending_changes(
-            self._select(f"{_SELECT_PENDING} AND event = %s ORDER BY at", _PENDING_QUEUE, name)
+            self._select(f"{_SELECT_PENDING} AND event = %s ORDER BY at", PENDING_SCHEDULES, name)
         )
 
     def pending_names(self, prefix: str, limit: int) -> list[str]:
         """Returns the first names with this prefix that have pending changes."""
         condition, values = self._name_range(prefix, "")
         statement = f"SELECT DISTINCT event FROM results WHERE queue = %s AND {condition} ORDER BY event LIMIT %s"  # noqa: S608
-        return [str(name) for (name,) in self._select(statement, _PENDING_QUEUE, *values, limit)]
+        return [str(name) for (name,) in self._select(statement, PENDING_SCHEDULES, *values, limit)]
 
     def delete_pending(self, change: PendingChange) -> None:
-        self._table(_DELETE_PENDING, (_PENDING_QUEUE, change.name, change.event_id), WRITE)
+        self._table(_DELETE_PENDING, (PENDING_SCHEDULES, change.name, change.event_id), WRITE)
 
     def _name_range(self, prefix: str, after: str) -> tuple[str, tuple[object, ...]]:
         """Returns a condition and its values for the names that begin with ``prefix`` and follow ``after``."""
@@ -176,7 +175,7 @@ def add_pending(transaction: Transaction, table: str, name: str, message: Messag
             transaction.execute(statement, ())
     # ``source`` has the exact time, because a server may round ``at`` when it sends it.
     values = (
-        _PENDING_QUEUE,
+        PENDING_SCHEDULES,
         name,
         message.id,
         0,

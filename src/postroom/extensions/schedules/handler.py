@@ -20,6 +20,8 @@ from postroom.base.wire.tick_ids import tick_id
 from postroom.base.wire.values import ANY
 from postroom.extend import (
     PublishOptions,
+    broker,
+    check_origin,
     content_of_stored,
     current,
     current_attempt,
@@ -57,6 +59,8 @@ def consume(event: ScheduleEvent) -> None:
 
 
 def _sweep(store: ScheduleStore, now: datetime) -> None:
+    if broker().results is None:  # A broker checks its own tables when it connects.
+        check_origin()
     attempt = current_attempt()
     previous = PreviousRuns(now)
     for state in (ScheduleState.ACTIVE, ScheduleState.STALLED):

@@ -22,7 +22,6 @@ from postroom.base.policy.report import (
     Occupant,
     RunningEventReport,
     backlog,
-    find_other_project,
     main_occupant,
 )
 from postroom.base.problem import Problem, with_cause
@@ -31,9 +30,7 @@ from postroom.core.runtime.runtime import current
 
 from .listing import REPORT_TIMEOUT
 
-MAX_PACKAGES_SHOWN: Final = 3
 MAX_KEY_LENGTH: Final = 200
-SHARED_REMEDY: Final = "give one of the projects the setting namespace"
 RESTS_AFTER_RELOAD: Final = "A reload has changed the queue's options, so no job starts until the running ones end."
 NO_ANSWER: Final = "A worker is not responding. It may be stuck, or may have lost its connection to the broker."
 PAUSED_HEADLINE: Final = "The queue is paused."
@@ -78,10 +75,6 @@ def describe_state(
             report = next(report for report in observation.reports if report.problem)
             description = f"A worker cannot run jobs. It is the {report.consumer}."
             return with_cause(description, report.problem or ""), f"postroom queues {queue}"
-        case CheckState.OTHER_PROJECT:
-            candidates = (find_other_project(observation.reports, report.project) for report in observation.reports)
-            foreign_report = next(report for report in candidates if report is not None)
-            return describe_other_project(foreign_report), SHARED_REMEDY
         case CheckState.NO_ANSWER:
             answers = f"{checks.count_answers(observation)} of {pluralize(observation.consumers, 'worker')} answered"
             description = f"{NO_ANSWER} {answers} within {describe_duration(REPORT_TIMEOUT)}. {waiting}"
@@ -204,14 +197,3 @@ def describe_running(running: RunningEventReport) -> str:
     if running.limit is None:
         return f"{description} It has no timeout."
     return f"{description} Its timeout is {describe_duration(running.limit)}."
-
-
-def describe_other_project(report: ConsumerReport) -> str:
-    """Returns sentences about a consumer of another project, which ``find_other_project`` has found."""
-    packages = ", ".join(report.project[:MAX_PACKAGES_SHOWN])
-    if len(report.project) > MAX_PACKAGES_SHOWN:
-        packages += " …"
-    return (
-        "Another project's workers use this queue too. Each project receives some of the other's jobs, which may"
-        f" then fail. One project has the Python packages {packages}, and runs the {report.consumer}."
-    )

@@ -19,9 +19,7 @@ MANY_QUEUES: Final = 10
 """From this many queues on, a problem that each queue could have by itself is taken to have one cause."""
 
 _WORKER_STATES: Final = frozenset({CheckState.NO_ANSWER, CheckState.STARTING, CheckState.STOPPING})
-_STATES_COMBINED_BY_TEXT: Final = frozenset(
-    {CheckState.NOT_CONSUMING, CheckState.OTHER_PROJECT, CheckState.NO_FIGURES}
-)
+_STATES_COMBINED_BY_TEXT: Final = frozenset({CheckState.NOT_CONSUMING, CheckState.NO_FIGURES})
 _STATES_COMBINED_BY_ERROR: Final = frozenset(
     {CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN}
 )

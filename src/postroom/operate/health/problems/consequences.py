@@ -19,7 +19,6 @@ PROGRESS_STATES: Final = frozenset(
         CheckState.STUCK,
         CheckState.FAILING,
         CheckState.LONG_RUNNING,
-        CheckState.OTHER_PROJECT,
         CheckState.NEEDS_NEWER_CODE,
     }
 )

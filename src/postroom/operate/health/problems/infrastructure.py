@@ -1,4 +1,4 @@
-"""Finds problems in the infrastructure: disks, databases and live servers.
+"""Finds problems in the infrastructure: disks, databases, live servers, and work that belongs elsewhere.
 
 PostgreSQL's disk is checked only over loopback or a Unix socket, by a role with ``pg_read_all_settings``. The live
 servers count as up while any one writes its heartbeat, and a mounted one is not watched.
@@ -18,6 +18,9 @@ from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.postgresql import open_transactions
 from postroom.brokers.shared_findings import low_disk
+from postroom.core.queues import registry
+from postroom.core.queues.ownership import describe_foreign_queues, find_foreign_queues
+from postroom.core.queues.project import packages
 from postroom.core.relay.sources import OutboxSource, sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, OutboxError
@@ -43,6 +46,9 @@ def find_infrastructure_problems(broker: Broker, reports: Iterable[ConsumerRepor
         # A broker that refuses writes stops the heartbeats too.
         if all(hazard.state is not CheckState.NO_WRITES for hazard in hazards):
             live_server_problems += _find_live_server_problems(broker)
+    with suppress(BrokerError):
+        hazards += _as_problems(broker.describe_held_back())
+        hazards += _find_foreign_queues(broker)
     for report in reports:
         hazards += [low_disk(disk, "a worker") for disk in report.disks]
     hazards += _find_database_problems()
@@ -62,23 +68,40 @@ def _deduplicate(hazards: Iterable[Problem]) -> list[Problem]:
     return list(problems.values())
 
 
+def _find_foreign_queues(broker: Broker) -> list[Problem]:
+    owners = find_foreign_queues(broker, registry.assignments(), packages())
+    if not owners:
+        return []
+    description = describe_foreign_queues(owners)
+    return [Problem(Level.CRITICAL, CheckState.OTHER_PROJECT, "project", description, queues=tuple(owners))]
+
+
+def _as_problems(held_back: str) -> list[Problem]:
+    """Returns a problem for a description of what is held back, unless that is empty."""
+    return [Problem(Level.CRITICAL, CheckState.HELD_BACK, "database", held_back)] if held_back else []
+
+
 def _find_database_problems() -> Iterator[Problem]:
-    """Yields problems for transactions left open in the application's PostgreSQL databases that are not the broker.
-    Skips a database that fails or does not answer in time."""
+    """Yields the problems of the application's PostgreSQL databases: work that is held back, and transactions that
+    were left open. Skips a database that fails or does not answer in time."""
     deadline = time.monotonic() + DATABASE_TIMEOUT
-    futures = [in_background(partial(_find_open_transactions, source)) for source in sources() if source.used]
+    futures = [in_background(partial(_find_in_database, source)) for source in sources()]
     for future in futures:
         with suppress(OutboxError, TimeoutError):
             yield from future.result(max(0.0, deadline - time.monotonic()))
 
 
-def _find_open_transactions(source: OutboxSource) -> list[Problem]:
+def _find_in_database(source: OutboxSource) -> list[Problem]:
     if source.file is not None:
         return []
     with closing(source.open()) as database:
         if database.dialect.vendor != "postgresql":
             return []
-        return open_transactions.find(database.do)
+        database.check_origin()
+        problems = _as_problems(database.describe_held_back())
+        if source.used:  # Otherwise it is the broker, whose hazards include these.
+            problems += open_transactions.find(database.do)
+        return problems
 
 
 def _find_live_server_problems(broker: Broker) -> Iterator[Problem]:

@@ -8,7 +8,7 @@ from typing import Final
 from postroom.base.formatting import describe_duration, format_names, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.releases import ROLLOUT_SECONDS, find_lasting_difference
-from postroom.base.policy.report import ConsumerReport, OldCode, find_other_project
+from postroom.base.policy.report import ConsumerReport, OldCode
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.core.queues import registry
@@ -75,7 +75,8 @@ def comparable_reports(states: Iterable[ListedQueue]) -> list[ConsumerReport]:
         if assignments and state.queue not in assignments:
             continue
         for report in state.reports:
-            if not (report.stopping or report.old_code or find_other_project([report], project)):
+            is_foreign = bool(project and report.project) and set(project).isdisjoint(report.project)
+            if not (report.stopping or report.old_code or is_foreign):
                 reports.append(report)
     return reports
 

@@ -1,0 +1,61 @@
+"""Runs the jobs, flows and schedules that are held back in a copy of a PostgreSQL database, or discards them.
+
+Postroom holds them back when the database has another name, or the setting ``environment`` another value. Adopt them
+only if this database has replaced the original.
+"""
+
+from typing import Any
+
+from postroom.base.text.printable import show
+from postroom.brokers.base import Broker
+
+from .app_and_broker import application_for, broker_for
+from .audit_entries import add_reason, record
+
+
+def add_arguments(parser: Any) -> None:
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument(
+        "--discard", action="store_true", help="delete them, and leave the admin's schedules disabled"
+    )
+    choice.add_argument(
+        "--queues", action="store_true", help="instead, take the application's queues over from another project"
+    )
+    add_reason(parser)
+
+
+def run(args: Any) -> None:
+    if args.queues:
+        application_for(args)
+        _adopt_queues(broker_for(args), args)
+    else:
+        _release_work(broker_for(args), args)
+
+
+def _release_work(broker: Broker, args: Any) -> None:
+    from postroom.operate.held_back import release_held_back  # --help does without
+
+    counts = release_held_back(broker, discard=args.discard)
+    if not counts:
+        show("nothing is held back")
+        return
+    verb = "discarded" if args.discard else "adopted"
+    summary = ", ".join(f"{kind}: {count:,}" for kind, count in sorted(counts.items()))
+    record(broker, args, "adopt", "", f"{verb} what was held back ({summary})")
+    show(f"{verb} {summary}")
+
+
+def _adopt_queues(broker: Broker, args: Any) -> None:
+    from postroom.core.queues import registry
+    from postroom.core.queues.ownership import adopt_queues, find_foreign_queues
+    from postroom.core.queues.project import packages
+
+    queues = find_foreign_queues(broker, registry.assignments(), packages())
+    if not queues:
+        show("no queue of this application belongs to another project")
+        return
+    adopt_queues(broker, queues, packages())
+    for queue in queues:
+        record(broker, args, "adopt", queue, f"adopted {queue}")
+        show(f"{queue} belongs to this project")
+    show("restart the workers of both projects")
