@@ -26,6 +26,7 @@ __all__ = [
 if TYPE_CHECKING:
     from postroom.base.signals import Outage
     from postroom.base.system.annotations import signature
+    from postroom.base.system.suites import in_test_environment
     from postroom.base.text.identifiers import codes_in, without_identifiers
     from postroom.base.text.matching import Value
     from postroom.base.text.printable import safe
@@ -33,13 +34,13 @@ if TYPE_CHECKING:
     from postroom.django.routing import atomic_for, on_primary, postroom_database
     from postroom.django.schedules import payload_checks
     from postroom.errors import did_you_mean
-    from postroom.extensions.django_guard import in_test_environment
 else:
     __getattr__ = lazy_names(
         __name__,
         {
             "postroom.base.signals": ("Outage",),
             "postroom.base.system.annotations": ("signature",),
+            "postroom.base.system.suites": ("in_test_environment",),
             "postroom.base.text.identifiers": ("codes_in", "without_identifiers"),
             "postroom.base.text.matching": ("Value",),
             "postroom.base.text.printable": ("safe",),
@@ -47,6 +48,5 @@ else:
             "postroom.django.routing": ("atomic_for", "postroom_database", "on_primary"),
             "postroom.django.schedules": ("payload_checks",),
             "postroom.errors": ("did_you_mean",),
-            "postroom.extensions.django_guard": ("in_test_environment",),
         },
     )

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from postroom.base.settings import Settings
 from postroom.base.system.libraries import imported
-from postroom.base.system.suites import in_test_environment as in_test_environment
 from postroom.errors import SettingsError
 from postroom.extend import Extension
 

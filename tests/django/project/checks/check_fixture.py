@@ -47,7 +47,7 @@ def test_outside_of_it_no_test_reaches_the_applications_broker(
 ) -> None:
     """Its workers would do what tests have published."""
     monkeypatch.delenv("POSTROOM_BROKER", raising=False)
-    with pytest.raises(SettingsError, match=r"broker of the settings, sqlite:///.*\.db: give it queues in memory by"):
+    with pytest.raises(SettingsError, match=r"real broker, sqlite:///.*\.db\. Give it queues in memory"):
         queue_json_publish("greetings", "a@x")
     monkeypatch.setenv("POSTROOM_BROKER", f"sqlite:///{tmp_path}/tests.db")
     queue_json_publish("greetings", "a@x")
