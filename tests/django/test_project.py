@@ -236,10 +236,15 @@ def test_workers_have_all_that_manage_sets_up(site: Site) -> None:
         return file.read_text() if file.exists() else ""
 
     publish(1)
-    deploy = [sys.executable, *admin, "postroom", "deploy", "supervisor", "--settings=own_settings"]
-    printed = subprocess.run(deploy, cwd=site.data, env=site.env, capture_output=True, text=True).stdout
-    assert f"command={shlex.join(deploy[:4])} process_queue --grace=8 --shared\ndirectory={site.data}\n" in printed
-    assert "`postroom deploy supervisor --settings=own_settings`" in printed
+    deploy = [sys.executable, *admin, "postroom", "deploy", "supervisor", *deploy_flags(site)]
+    refused, accepted = (
+        subprocess.run([*deploy, f"--settings={name}"], cwd=site.data, env=site.env, capture_output=True, text=True)
+        for name in ("own_settings", "conf.settings")
+    )
+    assert "would not use the settings own_settings" in refused.stderr
+    printed = accepted.stdout
+    assert f" {shlex.join(deploy[:4])} process_queue --grace=8 --shared\ndirectory={site.data}\n" in printed
+    assert " --settings=conf.settings`" in printed
     command = [sys.executable, *admin, "process_queue", "--queue=parts", "--settings=own_settings"]
     with site.running(*command, cwd=site.data) as process:
         eventually(lambda: done() == "1 staging variable patched one\n")
@@ -471,25 +476,36 @@ def test_an_error_in_an_apps_queues_module_propagates(site: Site) -> None:
     assert "No module named 'nothing_of_that_name'" in result.stderr
 
 
+def deploy(site: Site, output: str) -> str:
+    return site.manage("postroom", "deploy", output, *deploy_flags(site))
+
+
+def deploy_flags(site: Site) -> list[str]:
+    """Writes the variables that the project reads into a file, and returns the flags for a user and that file."""
+    names = [name for name in site.env if name.startswith(("PROJECT_", "PARTS", "POSTROOM_TEST_"))]
+    (site.data / "env").write_text("".join(f"{name}={site.env[name]}\n" for name in names))
+    return ["--user=app", f"--env-file={site.data}/env"]
+
+
 @pytest.mark.slow
 def test_deploy_prints_the_projects_commands_and_paths(migrated: Site) -> None:
     printed = configparser.RawConfigParser()
-    printed.read_string(migrated.manage("postroom", "deploy", "supervisor"))
+    printed.read_string(deploy(migrated, "supervisor"))
     program = printed["program:postroom-project-shared"]
     command, folder = shlex.split(program["command"]), Path(program["directory"])
-    assert command == [sys.executable, str(PROJECT / "manage.py"), "process_queue", "--grace=8", "--shared"]
+    assert command[-5:] == [sys.executable, str(PROJECT / "manage.py"), "process_queue", "--grace=8", "--shared"]
     assert folder == migrated.data
     assert program["environment"].startswith('DJANGO_SETTINGS_MODULE="conf.settings"')
     migrated.manage("postroom", "publish", "invites", '{"email": "a@x"}')
     with migrated.running(*command, cwd=folder):
         eventually(lambda: migrated.guests() == [("a@x", True)])
-    assert f"ReadWritePaths=-{migrated.data}\n" in migrated.manage("postroom", "deploy", "systemd")
-    assert f"{PROJECT / 'manage.py'} postroom check queues" in migrated.manage("postroom", "deploy", "cron")
+    assert f"ReadWritePaths=-{migrated.data}\n" in deploy(migrated, "systemd")
+    assert f"{PROJECT / 'manage.py'} postroom check queues" in deploy(migrated, "cron")
     staging = migrated.data / "shop" / "settings" / "staging.py"
     staging.parent.mkdir(parents=True)
     staging.write_text("from conf.settings import *\n")
     migrated.env |= {"DJANGO_SETTINGS_MODULE": "shop.settings.staging", "PYTHONPATH": str(migrated.data)}
-    assert "# Its place: /etc/cron.d/postroom-project-staging\n" in migrated.manage("postroom", "deploy", "cron")
+    assert "# Its place: /etc/cron.d/postroom-project-staging\n" in deploy(migrated, "cron")
 
 
 def test_deploy_prints_no_login_of_the_projects_database(migrated: Site) -> None:
@@ -497,20 +513,20 @@ def test_deploy_prints_no_login_of_the_projects_database(migrated: Site) -> None
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", **login}
     (migrated.data / "own.py").write_text(f"from conf.settings import *\nDATABASES = {{'default': {database}}}\n")
     migrated.env |= {"DJANGO_SETTINGS_MODULE": "own", "PYTHONPATH": str(migrated.data), "POSTROOM_BROKER": "database"}
-    printed = migrated.manage("postroom", "deploy", "systemd")
+    printed = deploy(migrated, "systemd")
     assert "Environment=POSTROOM_BROKER=database\n" in printed
     assert "hunter2" not in printed
 
 
 @pytest.mark.medium
 def test_deploy_starts_the_server_for_mails_where_the_project_receives_them(migrated: Site) -> None:
-    assert "mail_server" not in migrated.manage("postroom", "deploy", "systemd")
+    assert "mail_server" not in deploy(migrated, "systemd")
     migrated.env["PROJECT_APPS"] = "postroom.processors.inbound_mail"
     printed = configparser.RawConfigParser()
-    printed.read_string(migrated.manage("postroom", "deploy", "supervisor"))
-    command = shlex.split(printed["program:postroom-project-mail"]["command"])
+    printed.read_string(deploy(migrated, "supervisor"))
+    command = shlex.split(printed["program:postroom-project-mail"]["command"])[-3:]
     assert command == [sys.executable, str(PROJECT / "manage.py"), "mail_server"]
-    units = migrated.manage("postroom", "deploy", "systemd")
+    units = deploy(migrated, "systemd")
     assert f"ExecStart={shlex.join(command)}\n" in units
     assert "Wants=postroom-project-mail.service\n" in units
 
@@ -521,9 +537,10 @@ def test_two_projects_with_the_same_settings_module_share_no_name(migrated: Site
     library = migrated.data / "library"
     shutil.copytree(PROJECT, library, ignore=shutil.ignore_patterns("__pycache__"))
     for flags, name in (((), "library"), (("--name", "books"), "books")):
-        printed = migrated.python(str(library / "manage.py"), "postroom", "deploy", "supervisor", *flags, cwd=library)
+        words = ["postroom", "deploy", "supervisor", *flags, *deploy_flags(migrated)]
+        printed = migrated.python(str(library / "manage.py"), *words, cwd=library)
         assert f"\n[group:postroom-{name}]\n" in printed.stdout, printed.stderr
-    assert "\n[group:postroom-project]\n" in migrated.manage("postroom", "deploy", "supervisor")
+    assert "\n[group:postroom-project]\n" in deploy(migrated, "supervisor")
 
 
 ASK_FOR_A_CANCELLED_JOB = """

@@ -33,7 +33,7 @@ LIVE = "from postroom import configure\nconfigure(live_secret='very secret ' * 4
 OUTBOX = "from postroom import configure\nconfigure(outbox='shop:connect')\ndef connect(): ...\n"
 NAMES = re.compile(
     r"(?:^\[\w+:|^# file: |(?:conf|cron)\.d/|^stdout_logfile=|--cron(?:-read)? |^ +(?:host_|command_)?name +)"
-    r"([^\s\]]+)",
+    r"([^\s\]\"]+)",
     re.MULTILINE,
 )
 """What a printed file gives a name to, or writes."""
@@ -249,7 +249,7 @@ def test_the_live_server_runs_where_there_are_live_events(local: Project) -> Non
     printed = local.ok("deploy", "supervisor")
     assert "[program:postroom-shop-live]" in printed
     assert "very secret" not in printed
-    passed_on(local, POSTROOM_LIVE_SECRET="very secret " * 4)
+    passed_on(local, POSTROOM_LIVE_SECRET="very secret " * 5)
     refused = local.command("deploy", "supervisor")
     assert "would lack POSTROOM_LIVE_SECRET." in refused.err
     assert "very secret" not in refused.out + refused.err

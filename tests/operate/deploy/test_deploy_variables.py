@@ -21,6 +21,7 @@ WAYS_TO_READ = {
     "default": "import os\nURL = os.environ.get('SHOP_MAIL_URL', 'console:')",
     "required": "import os\nURL = os.environ['SHOP_MAIL_URL']",
     "not kept": "import logging, os\nlogging.getLogger(os.getenv('SHOP_MAIL_URL'))",
+    "beside a scan": "import os, urllib.request\nurllib.request.getproxies()\nURL = os.getenv('SHOP_MAIL_URL')",
     "flask": "import flask\napp = flask.Flask(__name__)\napp.config.from_prefixed_env('SHOP')",
     "copy": "import os\nURL = {name.lower(): value for name, value in os.environ.items()}.get('shop_mail_url')",
 }
@@ -65,6 +66,8 @@ def assert_refused(project: Project, sentence: str, *words: str) -> None:
 @pytest.mark.parametrize("way", WAYS_TO_READ)
 def test_a_missing_variable_is_named_without_its_value(shop: Project, way: str) -> None:
     write_application(shop, WAYS_TO_READ[way])
+    if way == "beside a scan":
+        shop.environment["UNRELATED"] = URL
     assert_refused(shop, "would lack SHOP_MAIL_URL. ", "systemd")
 
 
@@ -87,8 +90,9 @@ def test_the_variables_of_libpq_count_only_with_postgresql(local: Project) -> No
         f"import os\nos.environ.setdefault('SHOP_MAIL_URL', {URL!r})\nURL = os.environ['SHOP_MAIL_URL']",
         "import flask, sqlalchemy\napp, engine = flask.Flask(__name__), sqlalchemy.create_engine('sqlite://')",
         "import fastapi, httpx\napp = fastapi.FastAPI()",
+        "import subprocess\nsubprocess.run(['true'])",
     ],
-    ids=["random values", "variables of the login", "loads its own variables", "flask", "fastapi"],
+    ids=["random values", "variables of the login", "loads its own variables", "flask", "fastapi", "runs a program"],
 )
 def test_an_application_that_needs_no_variable_is_not_refused(shop: Project, code: str) -> None:
     write_application(shop, code)

@@ -92,7 +92,7 @@ class Observer:
             def __getitem__(self, name: str) -> Any:
                 if being_listed and being_listed[0] == name:
                     being_listed.popleft()
-                elif is_called_by_application():
+                elif isinstance(name, str) and is_called_by_application():  # `get_exec_path` also tries bytes.
                     snapshot.read.add(name)
                 return super().__getitem__(name)
 
@@ -127,7 +127,9 @@ class Observer:
         roots |= {f"the options of {queue}": repr(each.options) for queue, each in registry.assignments().items()}
         django = imported("django.conf")
         if django is not None and django.settings.configured:
-            roots |= {name: getattr(django.settings, name) for name in dir(django.settings) if name.isupper()}
+            for name in filter(str.isupper, dir(django.settings)):
+                with suppress(Exception):  # Django raises for an empty SECRET_KEY.
+                    roots[name] = getattr(django.settings, name)
         for name, module in sorted(sys.modules.items()):
             namespace = _attributes(module) or {}
             if name != os.environ.get("DJANGO_SETTINGS_MODULE") and self._is_own(namespace):

@@ -63,7 +63,7 @@ class Difference(NamedTuple):
 
 def find_difference(plan: DeploymentPlan, app: str, from_file: Mapping[str, str]) -> Difference | None:
     """Returns how the settings of the plan's services, which also get the variables ``from_file``, would differ from
-    those of this command. Raises SettingsError if they could not import the application with any variables."""
+    those of this command. Raises SettingsError if no variables would give them these settings."""
     session = {name: value for name, value in os.environ.items() if _SESSION_VARIABLES.fullmatch(name)}
     service_environment = {**session, **plan.environment, **from_file}
     flags = {f"POSTROOM_{name.upper()}": value for name, value in current().configuration.flags().items()}
@@ -75,6 +75,12 @@ def find_difference(plan: DeploymentPlan, app: str, from_file: Mapping[str, str]
         raise SettingsError(
             f"the services could not import the application. To see why, run this in {plan.directory}:"
             f" {' '.join(plan.postroom_command('doctor'))}"
+        )
+    module = plan.environment.get("DJANGO_SETTINGS_MODULE")
+    if module is not None and own.environment.get("DJANGO_SETTINGS_MODULE") != digest(module):
+        raise SettingsError(
+            f"the services would not use the settings {module}, because your manage.py replaces"
+            " DJANGO_SETTINGS_MODULE: let it call os.environ.setdefault"
         )
     paths = list(own.values)
     for _ in range(MAX_ROUNDS):
@@ -102,7 +108,7 @@ def _find_causes(own: Snapshot, service: Snapshot, paths: list[str]) -> list[str
     if own.has_read_all:  # As pydantic does. Such a variable is named like its setting, or has the same value.
         keys = {path.rpartition("\n")[2].strip("'").upper() for path in paths if path.count("\n") in (1, 2)}
         endings = tuple(f"_{key}" for key in keys)
-        values = {own.values[path] for path in paths} - {digest("")}
+        values = {own.values[path] for path in paths} - {digest(""), *map(own.environment.get, used)}
         used |= {name for name, value in own.environment.items() if f"_{name}".endswith(endings) or value in values}
     return sorted(name for name in used if own.environment.get(name) != service.environment.get(name))
 
