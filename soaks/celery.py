@@ -53,7 +53,7 @@ def _run_suite(result: Result, *, short: bool) -> None:
         subprocess.run(
             [sys.executable, "-m", "pytest", "-q", "--tb=short", *plugins, *selection, *FILES],
             cwd=source,
-            env=here.environment(**environment, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
+            env=here.environment(**environment, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", POSTROOM_TEST_ALLOWED_BROKER="*"),
             stdout=sys.stderr,
             timeout=LONGEST,
             check=False,

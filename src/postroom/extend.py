@@ -140,6 +140,7 @@ __all__ = [
     "broker",
     "cancel_event",
     "check_broker_url",
+    "check_origin",
     "content_of_stored",
     "current",
     "current_attempt",

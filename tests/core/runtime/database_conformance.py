@@ -303,7 +303,7 @@ def test_a_kept_result_is_stored_with_the_record(
         queue_json_publish("kept", 7, event_id="A")
         postroom.drain(raises=False)
     assert (entries(app), event_status("kept", "A").result) == ([7], 7)
-    assert app.sql("SELECT event FROM postroom_results WHERE step = ''") == [("A",)]
+    assert app.sql("SELECT event FROM postroom_results WHERE queue = 'kept' AND step = ''") == [("A",)]
 
 
 # Flows and results
@@ -333,7 +333,8 @@ def test_each_effect_of_a_flow_happens_once(
     with faults(twice=0.3, crash_after_effect=0.3):
         postroom.drain(raises=False)
         assert (entries(app), books.runs, event_status("sales", event).result) == ([1, 2], {1: 1, 2: 2}, 2)
-    assert sorted(app.sql("SELECT step FROM postroom_results")) == [("",), (ARGUMENTS,)] * on_rabbitmq
+    steps = app.sql("SELECT step FROM postroom_results WHERE queue = 'sales'")
+    assert sorted(steps) == [("",), (ARGUMENTS,)] * on_rabbitmq
 
 
 def test_results_are_exact_and_part_of_the_transaction(app: Application) -> None:

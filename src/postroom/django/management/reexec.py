@@ -15,9 +15,9 @@ from django.core.management import CommandError, find_commands, load_command_cla
 
 from postroom.base.settings import DJANGO
 from postroom.base.system.child_processes import PYTHONPATH_BEFORE, PYTHONPATH_END, python_command
+from postroom.base.system.suites import is_running_tests
 from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
 from postroom.django import manage
-from postroom.django.running_tests import is_running_tests
 
 IMPORT_TIMEOUT: Final = 120.0  # seconds
 
