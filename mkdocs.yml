@@ -100,6 +100,7 @@ nav:
       - Backup: backup.md
       - Security: security.md
       - Upgrade Postroom: upgrading.md
+      - Changelog: changelog.md
   - Add-ons:
       - Bundled Django apps: how-to/apps.md
       - Send email: how-to/email.md

@@ -37,6 +37,7 @@ OPEN_TO_TASKS = (
     "postroom.base.system.time_of_day",
     "postroom.base.wire.flow_queues",
     "postroom.base.wire.plain_arguments",
+    "postroom.base.wire.plain_secrets",
     "postroom.django.connections",
     "postroom.django.receivers",
     "postroom.django.schedules",

@@ -274,7 +274,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.unimported import find_unimported
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
-    from postroom.core.relay.sources import OutboxSource, relayed_sources
+    from postroom.core.relay.sources import OutboxSource, check_origin, relayed_sources
     from postroom.core.relay.stray_calls import forward_events, unserved_queues
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
     from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish

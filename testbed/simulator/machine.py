@@ -150,9 +150,8 @@ def _run_in_child(function: Callable[[Machine], object], seed: int, seconds: flo
         resource.setrlimit(
             resource.RLIMIT_NOFILE, (min(10_000, hard_limit % 2**63), hard_limit)
         )  # for the scoreboards
-        first_process = Process(
-            kernel, "machine", lambda: results.append(function(Machine())), None, {"POSTROOM_BROKER": URL}
-        )
+        environment = {"POSTROOM_BROKER": URL, "POSTROOM_TEST_ALLOWED_BROKER": "*"}
+        first_process = Process(kernel, "machine", lambda: results.append(function(Machine())), None, environment)
         system.install(kernel, seed)
         try:
             kernel.run(first_process, seconds)

@@ -24,6 +24,7 @@ from tests.base.isolated_settings import own_settings  # noqa: F401
 VALUES = {
     "broker": "sqlite:///jobs.db",
     "namespace": "shop",
+    "environment": "production",
     "secrets": "secrets.ini",
     "app": "shop",
     "publish_timeout": "2.5",

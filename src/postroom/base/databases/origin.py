@@ -8,7 +8,6 @@ as JSON, until ``postroom adopt`` puts it back or discards it.
 The statements have no parameters, so every driver runs them alike.
 """
 
-import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -140,6 +139,8 @@ WHERE stored.queue = '{HELD_BACK}' AND stored.event = '{work.name}'"""  # noqa: 
 def log_held_back(description: str) -> None:
     """Logs a result of ``describe_held_back`` once in this process."""
     if description:
+        import logging  # `postroom --help` does without
+
         logging.getLogger("postroom").error("%s", description)
 
 

@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 _SET: Final = re.compile(
-    r"(?:\A|;)(?:\s|--.*|/\*(?s:.*?)\*/)*+"  # the start of a statement, and its comments
+    r"(?:\A|;)(?>\s|--.*|/\*(?s:.*?)\*/)*+"  # the start of a statement, and its comments
     r"(?:reset\s|set\s++(?!local\s|transaction\s|constraints\s))"
 )
 _SET_CONFIG: Final = re.compile(

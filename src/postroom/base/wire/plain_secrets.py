@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from postroom.base.system.annotations import signature, type_hint
-from postroom.errors import DeclarationError, WrongPayload
+from postroom.errors import WrongPayload
 
 from .codec import BadBody, Codec
 from .pydantic_types import arguments_type
@@ -30,7 +30,7 @@ def secret_parameters(function: Callable[..., Any]) -> dict[str, Codec[Any]]:
     """Returns a codec for each parameter whose annotation mentions a secret."""
     codecs = {}
     for name in signature(function).parameters:
-        with suppress(NameError, DeclarationError):  # A task may have any annotation.
+        with suppress(Exception):  # Its library never evaluates an annotation, so that may raise anything.
             annotation = type_hint(function, name)
             if mentions_secret(annotation):
                 codecs[name] = Codec[Any](arguments_type(name, {name: annotation}))

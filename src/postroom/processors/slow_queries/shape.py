@@ -34,7 +34,7 @@ _MYSQL = _token_pattern(
 )
 _DOUBLE_QUOTED = re.compile(
     r"""(?P<before>\.|\b(?:(?<!DISTINCT\ )FROM|JOIN|INTO|UPDATE|AS|TABLE|INDEX|SAVEPOINT)\ )?
-        (?P<text>"(?:[^"]|"")*+(?:"|$))(?=(?P<after>\.)|)""",
+        (?P<text>"(?>[^"]|"")*+(?:"|$))(?=(?P<after>\.)|)""",
     re.IGNORECASE | re.VERBOSE,
 )
 """Matches text in double quotes. With ``before`` or ``after``, it stands where only a name can."""
