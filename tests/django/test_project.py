@@ -167,7 +167,7 @@ def test_postroom_without_manage_does_not_use_another_broker(site: Site) -> None
     ):
         result = site.python("-m", "postroom", *words, cwd=cwd, env=env)
         assert result.returncode == 1
-        assert f"type manage.py postroom {words[0]}, or name the broker with --broker" in result.stderr
+        assert f"type manage.py postroom {words[0]} with the same arguments, or name the broker" in result.stderr
         assert result.stderr.count("\n") == 1
     assert forsaken.figures("invites").ready == 1
     named = site.python("-m", "postroom", "queues", "--broker", "sqlite:///postroom.db", cwd=project)

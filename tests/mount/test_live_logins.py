@@ -19,8 +19,8 @@ from postroom.live.token import check
 from postroom.mount import live_server, mount_live
 
 SECRET = "a secret of at least 32 characters"
-NOTES = Queue("guarded_notes", str)
-NOTE = {"queue": NOTES.name, "id": "7:a", "payload": "hello"}
+NOTES = "guarded_notes"
+NOTE = {"queue": NOTES, "id": "7:a", "payload": "hello"}
 
 
 @dataclass
@@ -29,7 +29,7 @@ class Account:
 
     user: dict[str, object] | None = field(default_factory=lambda: {"id": 7})
     audiences: list[str] = field(default_factory=lambda: ["all", "staff"])
-    queues: list[str] = field(default_factory=lambda: [NOTES.name])
+    queues: list[str] = field(default_factory=lambda: [NOTES])
 
     def mount(self, app: Any, user: Any) -> Any:
         return mount_live(app, "/live", user=user, audiences=lambda _: self.audiences, queues=lambda _: self.queues)
@@ -41,8 +41,9 @@ class Account:
 
 
 @pytest.fixture
-def account(postroom: Any) -> Account:
+def account(own_registry: None, postroom: Any) -> Account:
     configure(live_secret=SECRET)
+    Queue(NOTES, str)
     return Account()
 
 

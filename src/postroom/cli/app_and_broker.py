@@ -96,7 +96,7 @@ def _refuse_django_project(verb: str, app: str | None) -> None:
             return
         raise PostroomError(
             f"{folder} has a Django project, whose settings say where the broker is: "
-            f"type manage.py postroom {verb}, or name the broker with --broker URL"
+            f"type manage.py postroom {verb} with the same arguments, or name the broker with --broker URL"
         )
 
 

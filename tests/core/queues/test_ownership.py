@@ -2,6 +2,9 @@
 
 import copy
 import signal
+import subprocess
+import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -117,3 +120,26 @@ def test_a_reload_takes_no_queue_of_another_project(local: Project) -> None:
     assert "Another project owns 1 queue of this one: delete" in log
     assert ran(local) == ["blog index"]
     assert local.broker_figures("delete").ready == 1
+
+
+@pytest.mark.slow
+def test_two_django_projects_are_told_apart(tmp_path: Path) -> None:
+    """Both have a ``manage.py``, which Python also lists as ``__mp_main__``."""
+
+    def work_in(name: str) -> "subprocess.CompletedProcess[str]":
+        folder = tmp_path / name
+        folder.mkdir()
+        subprocess.run([sys.executable, "-m", "django", "startproject", name, folder], check=True)
+        (folder / name / "jobs.py").write_text("import postroom\n@postroom.job\ndef welcome(): ...\n")
+        with (folder / name / "settings.py").open("a") as settings:
+            print(f'INSTALLED_APPS += ["postroom.django", "{name}"]', file=settings)
+            print(f'POSTROOM = {{"BROKER": "sqlite:///{tmp_path}/shared.db"}}', file=settings)
+        manage = partial(subprocess.run, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT)
+        manage([sys.executable, "manage.py", "migrate"], check=True)
+        return manage([sys.executable, "manage.py", "postroom", "worker", "--until-empty"])
+
+    assert work_in("shop").returncode == 0
+    refusal = work_in("blog")
+    assert refusal.returncode != 0
+    assert "The owner has the Python packages shop." in refusal.stderr
+    assert "manage.py postroom adopt --queues" in refusal.stderr

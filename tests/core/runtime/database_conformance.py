@@ -526,4 +526,4 @@ def test_housekeeping_deletes_old_ids_and_expired_results(app: Application) -> N
     )
     clean_up()
     assert recorded(app) == ["A"]
-    assert [event for (event,) in app.sql("SELECT event FROM postroom_results")] == ["kept", "kept"]
+    assert [event for (event,) in app.sql("SELECT event FROM postroom_results WHERE queue = 'q'")] == ["kept", "kept"]

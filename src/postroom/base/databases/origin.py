@@ -97,8 +97,8 @@ $origin$"""  # noqa: S608
             origin = f"the environment {bytes(environment).decode()}" if name == database else f"the database {name}"
             return (
                 f"Jobs, flows and schedules from {origin} are held back, because the database {database} seems to be "
-                "a copy. New jobs run as usual. If it has replaced the original, run `postroom adopt`. Otherwise, "
-                "run `postroom adopt --discard`."
+                "a copy. New jobs run as usual. If it is a copy for tests, run postroom adopt --discard to delete "
+                "them. If it has replaced the original, run postroom adopt to start them."
             )
         return ""
 

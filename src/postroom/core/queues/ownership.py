@@ -60,7 +60,7 @@ def describe_foreign_queues(owners: Owners) -> str:
     return (
         f"Another project owns {pluralize(len(owners), 'queue')} of this one: {format_names(sorted(owners))}. This "
         f"project's workers run no jobs from there. The owner has the Python packages {format_names(packages)}. Give "
-        "one of the projects the setting namespace. If you have renamed this project, run `postroom adopt --queues` "
+        "one of the projects the setting namespace. If you have renamed this project, run postroom adopt --queues "
         "and restart its workers."
     )
 

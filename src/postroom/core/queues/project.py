@@ -9,7 +9,7 @@ from postroom.base.system.libraries import is_library
 from postroom.core.runtime.runtime import current
 
 MAX_PACKAGES: Final = 100
-_IN_EVERY_PROJECT: Final = {"postroom", "__main__", "sitecustomize", "usercustomize"}
+_IN_EVERY_PROJECT: Final = {"postroom", "__main__", "__mp_main__", "manage", "sitecustomize", "usercustomize"}
 
 
 def packages() -> list[str]:

@@ -14,7 +14,7 @@ from postroom.base.formatting import pluralize
 from postroom.base.policy.checks import CheckState
 from postroom.base.policy.error_groups import without_bury_prefix
 from postroom.base.problem import Problem
-from postroom.cli.verbs import by_manage
+from postroom.cli.verbs import by_manage, typed
 from postroom.extend import owning_queue
 from postroom.extend import settings as current_settings
 
@@ -96,7 +96,8 @@ def _build_problem_row(problem: Problem, snapshot: Snapshot, user: Any) -> dict[
     if with_payload:
         examples = ChainMap(*(snapshot.error_examples.get(queue, {}) for queue in queues))
         errors = [without_bury_prefix(examples.get(error, error)) for error in errors]
-    headline, *explanation = re.split(r"(?<=\.) (?=[A-Z\d])", problem.description(with_payload))
+    description = typed(problem.description(with_payload))
+    headline, *explanation = re.split(r"(?<=\.) (?=[A-Z\d])", description)
     group = owning_queue(problem.subject)
     address = reverse("postroom:queues") + problem.path if problem.path else ""
     group_address = address
