@@ -410,3 +410,19 @@ def test_live_events_work_with_these_accounts(accounts: Accounts) -> None:
     assert asyncio.run(read()) == [sent.id]
     for broker in (deploy, web, worker):
         broker.close()
+
+
+@pytest.mark.medium
+def test_an_account_that_cannot_see_cancellations_moves_nothing(accounts: Accounts, tmp_path: Path) -> None:
+    accounts.start_over()
+    with closing(connect(accounts.url("shop-deploy"))) as broker:
+        broker.declare(CANCELLED)
+        broker.publish("plain", [sent := message()], 0, TIMEOUT)
+    accounts.node.set_permissions("prod", "shop-worker", ".*", ".*", r"^(?!cancelled\.stream$).*")
+    (tmp_path / "postroom.db").touch()
+    target = f"sqlite:///{tmp_path}/postroom.db"
+    done = accounts.command("shop-deploy", "move", "plain", "--from", accounts.url("shop-worker"), "--broker", target)
+    assert done.returncode == 1
+    assert "Use an account that may read cancelled.stream" in done.stderr
+    with closing(connect(accounts.url("shop-deploy"))) as broker:
+        assert [waiting.id for waiting in broker.peek("plain", 10)] == [sent.id]

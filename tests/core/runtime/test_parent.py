@@ -1,7 +1,6 @@
 """A child process publishes where its parent does, or refuses."""
 
 import json
-import logging
 import os
 import subprocess
 import sys
@@ -9,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from postroom import configure
 from postroom.brokers.connect import connect
-from postroom.core.runtime import runtime
 from testbed.waiting import TIMEOUT, eventually
 
 WITH_PASSWORD = "postgresql://shop:made-up-password@127.0.0.1:1/shop"
@@ -238,16 +235,12 @@ def test_child_processes_of_a_test_cannot_publish(shop: Shop) -> None:
     assert shop.mails() == {}
 
 
-def test_a_second_configure_says_which_settings_it_drops(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.delenv("POSTROOM_BROKER", raising=False)
-    configure(broker=WITH_PASSWORD, release="1")
-    caplog.clear()
-    configure(broker=WITH_PASSWORD, release="2", namespace="eu")
-    assert caplog.records == []
-    configure(outbox="shop:connect", release="2", base_dir=tmp_path)
-    [record] = caplog.records
-    assert record.levelno == logging.WARNING
-    assert "back at their defaults: broker, namespace. The broker is now sqlite:///postroom.db." in record.message
-    assert runtime.settings().broker == f"sqlite:///{tmp_path}/postroom.db"
+def test_a_second_configure_drops_no_setting(shop: Shop) -> None:
+    shop.write(
+        f'postroom.configure(broker="{WITH_PASSWORD}", release="1")\n'
+        f'postroom.configure(broker="{WITH_PASSWORD}", release="2", namespace="eu")\n'
+        'postroom.configure(release="3")'
+    )
+    command = [sys.executable, "shop.py"]
+    done = subprocess.run(command, cwd=shop.folder, env=shop.environment, capture_output=True, text=True, check=False)
+    assert "of the earlier configure(), and lacks broker, namespace: give all settings in one place" in done.stderr

@@ -1,6 +1,7 @@
 """The output of jobs and flows, as their readers get it."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
@@ -332,6 +333,18 @@ def test_output_beyond_the_limit_is_discarded_and_the_job_succeeds(postroom, mon
 
     assert [chunk.kind for chunk in answer.output(answer.enqueue())] == ["output", "output", "truncated"]
     assert "the rest of its output is discarded" in caplog.text
+
+
+def test_output_from_a_thread_without_a_job_is_refused(postroom):
+    @job(keep_results=60, max_attempts=1)
+    def answer() -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(copy_context().run, write_output, "kept").result()
+            pool.submit(write_output, "lost").result()
+
+    answer.enqueue()
+    with pytest.raises(LookupError, match="copy_context"):
+        postroom.drain()
 
 
 def test_mistakes_say_what_to_do(postroom):

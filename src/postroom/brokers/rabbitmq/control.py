@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from postroom.base.wire.reserved_names import records_starts
+from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures
@@ -20,7 +21,7 @@ from . import absences, dead_letters, delays, notices, readers, returns, starts,
 from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, visit
 from .cancelled_events import CancelledEvents
-from .connecting import ConnectionFactory, log
+from .connecting import ConnectionFactory
 from .declaring import declare_all
 from .delayed_events import due_in, visit_unroutable
 from .rotation import CarefulReader
@@ -221,12 +222,10 @@ async def move_out(
     try:
         await cancelled.read()
     except NotPermitted as error:
-        log.warning(
-            "%s: cancelled jobs are moved too, and may run, because this account may not read the list of "
-            "cancellations. Cancel them again after the move. Reason: %s",
-            queue,
-            error,
-        )
+        raise BrokerError(
+            f"{queue} is not moved, because this account may not read the list of cancellations, so cancelled jobs "
+            f"would run. Use an account that may read {CANCELLED}. Reason: {error}"
+        ) from error
 
     async def take(
         due: Callable[[BrowsedEvent], float | None], page: list[BrowsedEvent], *, dead: bool = False

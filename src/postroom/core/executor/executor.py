@@ -281,6 +281,7 @@ def start_up(start: Start) -> Declared:
 
 def _declare(startup: Startup) -> Declared:
     current().check_broker()
+    current().runs_jobs = True
     configured = settings()
     extensions = current().extensions
     for extension in extensions.select(Extension.declare):

@@ -442,26 +442,20 @@ class Configuration:
         )
 
     def _note_replacement(self, settings: Mapping[str, object], source: str) -> None:
-        """Remembers the folder and broker location of the settings that are about to be replaced, and warns about the
-        settings in effect that the new ones omit."""
+        """Remembers the folder and broker location of the settings that are about to be replaced. Raises
+        SettingsError if the new ones omit a setting that is in effect, unless a test replaces them."""
+        omitted_names = [
+            name for name in self._configured if name not in settings and self._given(name)[1] == self._configured_by
+        ]
+        if omitted_names and not suites.is_test_run():
+            raise SettingsError(
+                f"{source} would replace all settings of the earlier {self._configured_by}, and lacks "
+                f"{', '.join(omitted_names)}: give all settings in one place"
+            )
         with suppress(SettingsError):
             previous_location = self._configured_location()
             if previous_location and previous_location not in self._replaced:
                 self._replaced = (*self._replaced, previous_location)[:MAX_REPLACED]
-        omitted_names = [
-            name for name in self._configured if name not in settings and self._given(name)[1] == self._configured_by
-        ]
-        if omitted_names:
-            import logging
-
-            logging.getLogger("postroom").warning(
-                "%s replaces all settings of the earlier %s, so these are back at their defaults: %s.%s Give all "
-                "settings in one place.",
-                source,
-                self._configured_by,
-                ", ".join(omitted_names),
-                f" The broker is now {DEFAULT_BROKER}." if "broker" in omitted_names else "",
-            )
 
     def _check_django_settings(self) -> None:
         """Raises SettingsError if Django has not been set up, and its settings name another broker than the default.

@@ -70,6 +70,7 @@ class Runtime:
         self.workers = workers or Workers()
         self.before_checkpoint: Callable[[str], None] = lambda step: None
         self.checks_former_files = True
+        self.runs_jobs = test_relay is not None  # An executor sets it too.
         self._brokers: dict[int, tuple[Broker, float]] = {}  # by the version of the configuration
         self._without_transactions = -1  # the version for which ``transactions`` has found none
         self._outbox_checked = -1  # the version for which ``check_outbox`` has passed
@@ -286,7 +287,7 @@ def configure(
     base_dir: str | os.PathLike[str] | None = None,
 ) -> None:
     """Sets the settings of an application that is not Django's. Call it once, where the application is imported: a
-    second call replaces all settings of the first, and logs a warning if it omits any of them.
+    second call replaces all settings of the first, and raises ``SettingsError`` if it omits one, except in a test.
 
     Args:
         broker: A URL, ``sqlite:///postroom.db`` by default. It may be the application's own URL for PostgreSQL, also

@@ -7,7 +7,6 @@ Cancelling a step's own event in a transaction of the broker's PostgreSQL databa
 waiting until it is cancelled too.
 """
 
-import logging
 from collections.abc import Callable
 from threading import TIMEOUT_MAX
 from typing import Final
@@ -17,7 +16,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import step_key_of
-from postroom.errors import BrokerError, SettingsError
+from postroom.errors import BrokerError
 from postroom.extend import Broker, CancelRequest, Ending, current, has_flows, send_messages
 from postroom.extend import broker as current_broker
 from postroom.extensions.results.results import find_results
@@ -29,8 +28,6 @@ from .machine import CancelInput
 from .messages import FlowCancellation, message_for
 from .record import stored_in
 from .store import FlowStore
-
-log = logging.getLogger("postroom")
 
 TRANSACTION_TIMEOUT: Final = 2.0
 """Seconds for which a cancellation in a transaction waits for the broker, if it has to ask."""
@@ -47,8 +44,9 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
     if request.connection is None and (database is None or not database.in_transaction()):
         return cancel(current_broker(), request, proceed) if _may_have_flow(queue, event_id) else proceed()
     # The cancellation takes effect at the commit, so a worker carries it out.
+    is_flow = _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT)
     outcome = proceed()
-    if _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT):
+    if is_flow:
         signal = message_for(FlowCancellation(event_id, running=request.running, repeat=True))
         send_messages(signals_queue(queue), [signal], connection=request.connection)
     return outcome
@@ -99,8 +97,8 @@ def _is_flow(broker: Broker, queue: str) -> bool:
 
 def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> bool:
     """Returns whether the queue's handler is a flow. A process that has not imported the handler asks the broker for
-    an unfinished flow with this id, or a queue for signals. Without an answer within ``timeout`` seconds, it logs a
-    warning and returns False."""
+    an unfinished flow with this id, or a queue for signals. Without an answer within ``timeout`` seconds, it raises
+    BrokerError."""
     if queue in current().registry.assignments:
         return signals.has_flow(queue)
 
@@ -114,12 +112,9 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
 
     try:
         return call_with_timeout(ask, "postroom-cancel", timeout)
-    except (BrokerError, SettingsError, TimeoutError) as error:  # a transaction must work without the broker
+    except (BrokerError, TimeoutError) as error:
         reason = str(error) or "the broker does not answer"
-        log.warning(
-            "this process cannot tell whether %s is a flow (%s). If it is, and the flow is waiting, it is not "
-            "cancelled. Import the module that defines it, and cancel again",
-            queue,
-            reason,
-        )
-        return False
+        raise BrokerError(
+            f"{event_id} is not cancelled, because this process cannot tell whether {queue} is a flow ({reason}). "
+            "Try again, or import the module that defines it"
+        ) from error

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
 from itertools import cycle
 from threading import current_thread, main_thread
 from typing import Any, Final
@@ -86,6 +86,7 @@ def write_output(value: Any) -> None:
     Raises:
         DeclarationError: The job has no ``keep_results``, which says how long its output is kept. It is not retried.
         WrongPayload: The value is not JSON, or is too large.
+        LookupError: The calling thread of a worker belongs to no job.
     """
     try:
         chunk = encode_result(value, subject="a chunk of output")
@@ -107,8 +108,8 @@ def restart_output() -> None:
 
 def _append(chunk: bytes) -> None:
     if (attempt := running.get()) is None:
-        if current_thread() is not main_thread():
-            _warn_unless_called_directly()
+        if current().runs_jobs and current_thread() is not main_thread():
+            _refuse_unless_called_directly()
         return
     if attempt.has_failed:  # A thread has outlived its attempt.
         return
@@ -123,19 +124,14 @@ def _append(chunk: bytes) -> None:
         writer.write(destination, chunk)
 
 
-def _warn_unless_called_directly() -> None:
+def _refuse_unless_called_directly() -> None:
     try:
         current_event()
     except LookupError:
-        _warn_once()
-
-
-@cache
-def _warn_once() -> None:
-    log.warning(
-        "write_output was called on a thread that belongs to no job, so the chunk is discarded. In a thread pool, "
-        "submit contextvars.copy_context().run with your function"
-    )
+        raise LookupError(
+            "write_output was called on a thread that belongs to no job. In a thread pool, submit "
+            "contextvars.copy_context().run with your function"
+        ) from None
 
 
 def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
