@@ -96,14 +96,14 @@ class Mailer(LoopQueueProcessingWorker):
             self.sent.append(event["to"])
 
 
-def test_only_the_class_that_asks_for_it_has_its_failed_batch_buried(postroom):
+def test_only_the_class_that_asks_for_it_has_its_failed_batch_run_again(postroom):
     @assign_queue("mails")
     class Buried(Mailer):
-        retry_failed_batches = False
         sent = []  # noqa: RUF012
 
     @assign_queue("digests")
     class Halved(Mailer):
+        retry_failed_batches = True
         sent = []  # noqa: RUF012
 
     for queue in ("mails", "digests"):
@@ -119,8 +119,6 @@ def test_a_retry_applies_to_the_whole_batch_that_is_not_split(postroom):
 
     @assign_queue("mails")
     class Patient(LoopQueueProcessingWorker):
-        retry_failed_batches = False
-
         def consume_batch(self, events):
             batches.append([event.attempt for event in current_events()])
             if len(batches) == 1:
@@ -183,26 +181,6 @@ def test_a_batch_that_a_shutdown_interrupts_is_not_buried(simulated):
     assert simulated.stop(consumer) == 0
     figures = simulated.broker.figures("mails")
     assert (figures.ready, figures.dead) == (3, 0)
-
-
-@pytest.mark.parametrize(("choice", "warnings"), [(None, 1), ("no", 1), (True, 0), (False, 0)])
-def test_a_batch_class_that_does_not_choose_gets_one_warning(postroom, caplog, choice, warnings):
-    class Base(Mailer):
-        retry_failed_batches = choice
-
-    @assign_queue("mails_shard1")
-    @assign_queue("mails_shard2")
-    class Mails(Base):
-        sent = []  # noqa: RUF012
-
-    queue_json_publish("mails_shard1", {"to": 1})
-    postroom.drain()
-    assert Mails.sent == [1]
-    assert len(caplog.messages) == warnings
-    for message in caplog.messages:
-        assert "Mails runs again in halves, so the emails that it had sent are sent again" in message
-        assert "retry_failed_batches = False" in message
-        assert "retry_failed_batches = True" in message
 
 
 def test_the_type_variable_stands_for_any_processor():

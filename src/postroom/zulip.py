@@ -1,6 +1,6 @@
 """Zulip's queue API, so that a processor written for Zulip needs only other imports.
 
-``assign_queue`` wraps each processor in an ordinary handler class. So a failure is retried, and then kept."""
+``assign_queue`` wraps each processor in an ordinary handler class. So a failed event is retried, and then kept."""
 
 import inspect
 import logging
@@ -10,7 +10,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any, ClassVar, Final, TypeVar
-from weakref import WeakSet
 
 from postroom import extend
 from postroom.base.signals import Drop, TimeLimitReached
@@ -33,8 +32,6 @@ __all__ = [
 log = logging.getLogger("postroom")
 
 MAX_REQUEST_RETRIES: Final = 3
-
-_warned_classes: Final[WeakSet[type]] = WeakSet()  # A class may be assigned to several queues.
 
 
 class InterruptConsumeError(Exception):
@@ -109,14 +106,14 @@ class LoopQueueProcessingWorker(QueueProcessingWorker):
     Attributes:
         batch_size: A batch runs as soon as it has this many events, 100 by default.
         sleep_delay: How long an incomplete batch waits for more events, 1 second by default.
-        retry_failed_batches: What follows an exception or the time limit. If False, the batch does not run again, as
+        retry_failed_batches: What follows an exception or the time limit. By default the batch does not run again, as
             in Zulip, and all its events become dead letters. If True, it runs again in halves, as for a
-            ``BatchWorker``, which repeats what it had done. A class that sets neither gets a warning, and the halves.
+            ``BatchWorker``, which repeats what it had done.
     """
 
     batch_size = 100
     sleep_delay: float = 1
-    retry_failed_batches: bool | None = None
+    retry_failed_batches: bool = False
 
     @abstractmethod
     def consume_batch(self, events: list[dict[str, Any]]) -> None:
@@ -162,7 +159,7 @@ def assign_queue(
             declare(_make_handler_class(processor_class))
             processor_class.queue_name = queue_name
             if enabled and issubclass(processor_class, LoopQueueProcessingWorker):
-                _declare_failed_batches(queue_name, processor_class)
+                extend.current().extensions.install_once(_FailedBatches())
         else:
             message = (
                 f"queue {queue_name!r}: {processor_class!r} must be a QueueProcessingWorker with consume, or a "
@@ -217,28 +214,13 @@ def retry_event(
         failure_processor(event)
 
 
-def _declare_failed_batches(queue_name: str, processor_class: type[LoopQueueProcessingWorker]) -> None:
-    """Applies the class's ``retry_failed_batches``, or warns once that it has none."""
-    if processor_class.retry_failed_batches is False:
-        extend.current().extensions.install_once(_FailedBatches())
-    elif processor_class.retry_failed_batches is not True and processor_class not in _warned_classes:
-        _warned_classes.add(processor_class)
-        log.warning(
-            "queue %r: unlike in Zulip, a failed batch of %s runs again in halves, so the emails that it had sent "
-            "are sent again. To keep the batch as dead letters instead, set retry_failed_batches = False on the "
-            "class. If repeating its work is harmless, set retry_failed_batches = True",
-            queue_name,
-            processor_class.__qualname__,
-        )
-
-
 class _FailedBatches(extend.Extension):
-    """Has the core bury the failed batches of each processor with ``retry_failed_batches = False``."""
+    """Has the core bury the failed batches of each processor without ``retry_failed_batches``."""
 
     def policy(self, queue: str) -> extend.QueuePolicy | None:
         assignment = extend.find_assignment(queue)
         handler = None if assignment is None else assignment.target
-        if inspect.isclass(handler) and issubclass(handler, _BatchAdapter) and handler.retry_failed_batches is False:
+        if inspect.isclass(handler) and issubclass(handler, _BatchAdapter) and not handler.retry_failed_batches:
             return extend.QueuePolicy(buries_failed_batches=True)
         return None
 
@@ -324,7 +306,7 @@ class _EventAdapter(_Adapter, extend.Worker[Any]):
 
 
 class _BatchAdapter(_Adapter, extend.BatchWorker[Any]):
-    retry_failed_batches: ClassVar[bool | None]
+    retry_failed_batches: ClassVar[bool]
 
     def consume_batch(self, events: list[Any]) -> Any:
         limit = self.seconds_per_event * len(events)

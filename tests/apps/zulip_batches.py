@@ -22,7 +22,6 @@ ACTIONS = ACTS | {"swallow anything": swallow_anything}
 @assign_queue("mails")
 class Mails(LoopQueueProcessingWorker):
     MAX_CONSUME_SECONDS = 1
-    retry_failed_batches = False
 
     def consume_batch(self, events: list[Act]) -> None:
         for payload, event in zip(events, current_events(), strict=True):
