@@ -153,6 +153,21 @@ def wait_on_thread():
     time.sleep(600)
 """
 
+LONG_TASKS = """
+import signal, time
+
+@task
+def hang():
+    note("step", "began")
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    time.sleep(600)
+
+@task
+def take_long():
+    note("step", "began")
+    time.sleep(3)
+"""
+
 RECEIVER = """
 from django.db.models.signals import post_save
 post_save.connect(lambda **kwargs: None, weak=False)
@@ -220,6 +235,34 @@ def test_an_async_task_that_times_out_ends_before_its_retry(shop: Shop, options:
     shop.start()
     assert shop.notes("finished") == [["FAILED", "TimeLimitReached", "TimeLimitReached"]]
     assert shop.notes("step") == ["began", "cleaned up"] * 2
+
+
+@on_both_queues
+def test_a_task_that_raises_runs_once(shop: Shop, options: dict[str, Any]) -> None:
+    shop.create(**options)
+    shop.run("tasks.fail.enqueue()")
+    shop.start()
+    assert shop.notes("finished") == [["FAILED", "ValueError"]]
+
+
+def test_a_task_that_is_killed_at_its_time_limit_runs_once(shop: Shop) -> None:
+    shop.create(timeout=0.5, thread_safe=False)
+    shop.write("shop/tasks.py", TASKS + LONG_TASKS)
+    shop.run("tasks.hang.enqueue()")
+    shop.start()
+    assert shop.notes("finished") == [["FAILED", "Bury"]]
+    assert shop.notes("step") == ["began"]
+
+
+@on_both_queues
+def test_a_shutdown_waits_for_a_task_without_a_timeout(shop: Shop, options: dict[str, Any]) -> None:
+    shop.create(**options)
+    shop.write("shop/tasks.py", TASKS + LONG_TASKS)
+    shop.run("tasks.take_long.enqueue()")
+    shop.worker = forked.start(["-m", "postroom", "worker", "--app", "django"], shop.folder, shop.env)
+    shop.notes("step")
+    assert "as long as it takes" in shop.stop()
+    assert shop.notes("finished", at_least=0) == [["SUCCESSFUL"]]
 
 
 @pytest.mark.parametrize(("error", "runs"), [("ValueError", 1), ("TimeoutError", 2)])

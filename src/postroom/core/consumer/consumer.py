@@ -430,7 +430,8 @@ class Consumer:
         grace = self._options.usual_grace
         timeouts: dict[str, float] = {}
         for queue in queues:
-            timeouts.update(queue.declared_timeouts)
+            if not queue.policy.delays_shutdown:
+                timeouts.update(queue.declared_timeouts)
         jobs = name_longer_jobs(timeouts, grace)
         if jobs and jobs != self._jobs_beyond_grace:
             log.info(BEYOND_GRACE_MESSAGE, jobs, grace)

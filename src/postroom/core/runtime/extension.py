@@ -92,8 +92,8 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     """How a consumer runs a queue, beyond the options of ``assign_queue``. Only an extension can set these
     properties. Each is independent of the others, and the defaults are those of an ordinary queue.
 
-    All but ``handles_last_crash`` and the last three exist only to behave like Celery's worker, and are set in
-    ``celery/``. Do not add more of that kind."""
+    All but ``delays_shutdown``, ``handles_last_crash`` and the last three exist only to behave like Celery's worker,
+    and are set in ``celery/``. Do not add more of that kind."""
 
     requested_pool: PoolRequest | None = None
     """The queue shares one pool with the others that request one. If the command gives a size, all queues

@@ -28,7 +28,10 @@ from .keys import KEY_OPTIONS, ArgumentKey, Key
 
 Rules = Mapping[type[Exception], RetryRule]
 
-PER_CALL_OPTIONS: Final = ("max_attempts", "backoff", "retry_for", "timeout", "expires", "retry_rules")
+RETRY_OPTIONS: Final = ("max_attempts", "backoff", "retry_for")
+"""The options that ask for retries. Without one of them, a task that raises runs once, as on Django's backends."""
+
+PER_CALL_OPTIONS: Final = (*RETRY_OPTIONS, "timeout", "expires", "retry_rules")
 """The options of a task that also apply in a shared queue. All others need ``queue_per_task``."""
 
 WHOLE_QUEUE_OPTIONS: Final = (
@@ -156,10 +159,11 @@ running_task: Final[ContextVar[object]] = ContextVar("postroom_task", default=No
 
 class TaskRetryRules(Mapping[Any, RetryRule]):
     """The ``retry_rules`` of a task queue: the backend's rules, overridden by the options of the task that is running
-    when they are read."""
+    when they are read. The queue's ``max_attempts`` still retries a crash, and an error before the task starts."""
 
-    def __init__(self, backend_rules: Rules) -> None:
+    def __init__(self, backend_rules: Rules, backend_options: Mapping[str, Any]) -> None:
         self._backend_rules = backend_rules
+        self._backend_retries = any(backend_options.get(name) is not None for name in RETRY_OPTIONS)
 
     def __getitem__(self, kind: Any) -> RetryRule:
         return self._rules()[kind]
@@ -171,8 +175,15 @@ class TaskRetryRules(Mapping[Any, RetryRule]):
         return len(self._rules())
 
     def _rules(self) -> Mapping[Any, RetryRule]:
-        if not isinstance(task := running_task.get(), PostroomTask):
-            return self._backend_rules
-        rules: dict[Any, RetryRule] = {BaseException: RetryRule(), **self._backend_rules, **task.retry_rules}
-        defaults = RetryRule(task.max_attempts, task.backoff, retry_for=task.retry_for)
-        return {kind: rule.with_defaults(defaults) for kind, rule in rules.items()}
+        task = running_task.get()
+        return self._backend_rules if task is None else self.of_task(task)
+
+    def of_task(self, task: object) -> Mapping[Any, RetryRule]:
+        """Returns the rules for a task, which has no options if it was declared for another backend."""
+        rules: dict[Any, RetryRule] = {BaseException: RetryRule(), **self._backend_rules}
+        if isinstance(task, PostroomTask):
+            defaults = RetryRule(task.max_attempts, task.backoff, retry_for=task.retry_for)
+            rules = {kind: rule.with_defaults(defaults) for kind, rule in (rules | dict(task.retry_rules)).items()}
+        if self._backend_retries:
+            return rules
+        return {kind: RetryRule(max_attempts=1) if rule == RetryRule() else rule for kind, rule in rules.items()}

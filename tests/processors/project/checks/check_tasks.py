@@ -17,6 +17,7 @@ from postroom import Drop, NeedsNewerCode, RetryRule, cancel_event, queue_json_p
 from postroom.base.wire.headers import TIMEOUT
 from postroom.core.runtime.runtime import broker
 from postroom.errors import WrongPayload
+from postroom.extend import find_assignment
 from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
 from postroom.processors.tasks import results
 from postroom.processors.tasks.api import (
@@ -422,7 +423,7 @@ def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
     ({"max_atempts": 1}, "did you mean 'max_attempts'"),
     ({"max_attempts": 0}, "max_attempts is 0, it must be at least 1"),
     ({"timeout": "1m"}, "timeout is '1m'; give seconds"),
-    ({"backoff": -1}, "give 0 to 86400 seconds"),
+    ({"backoff": -1}, "give 0 to 31536000 seconds"),
     ({"retry_rules": {KeyError: 1}}, "write {ValueError: RetryRule"),
 ])  # fmt: skip
 def test_wrong_options_of_a_task_are_refused(backend: str, options: dict[str, Any], said: str) -> None:
@@ -457,3 +458,38 @@ def test_a_cancelled_task_is_finished(postroom: Any, how: str) -> None:
     result.refresh()
     assert (result.status, result.is_finished) == (FAILED, True)
     assert result.errors[-1].exception_class is Drop
+
+
+@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no options")
+@pytest.mark.parametrize(
+    ("options", "runs"),
+    [
+        ({}, 1),
+        ({"max_attempts": 2}, 2),
+        ({"backoff": 0}, 10),
+        ({"retry_rules": {ValueError: RetryRule(backoff=0)}}, 10),
+        ({"retry_rules": {KeyError: RetryRule(max_attempts=3)}}, 1),
+    ],
+)
+def test_a_task_is_retried_only_on_request(
+    postroom: Any, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], runs: int
+) -> None:
+    monkeypatch.setattr(tasks, "fail", tasks.task(backend="unstored", **options)(tasks.fail.func))
+    starts = []
+
+    def count(task_result: Any, **kwargs: Any) -> None:
+        starts.append(task_result.id)
+
+    task_started.connect(count)
+    try:
+        tasks.fail.enqueue()
+        postroom.advance(3600, raises=False)
+    finally:
+        task_started.disconnect(count)
+    assert len(starts) == runs
+
+
+def test_a_task_has_no_time_limit_by_default() -> None:
+    assignment = find_assignment("tasks.unstored.default")
+    assert assignment is not None
+    assert assignment.options.timeout is None
