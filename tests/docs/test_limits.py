@@ -41,7 +41,6 @@ def expected() -> dict[str, list[float]]:
         "the argument `name`": of("base.wire.headers", "MAX_NAME_LENGTH"),
         "a key": of(message, "MAX_KEY_BYTES"),
         "a delay": of(message, "MAX_DELAY", unit=DAY),
-        "`backoff`": of("base.policy.retry", "MAX_BACKOFF", unit=HOUR),
         "`retry_for`": of(message, "MAX_DELAY", unit=DAY),
         "the time for which `once=True`": of("extensions.inbox.cleanup", "KEPT", unit=DAY),
         "the wait of a job with an argument": of("extensions.calls.arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),

@@ -96,8 +96,9 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         group: Says which workers run the flow, with its steps and notifications, as in ``postroom worker GROUP``.
         priority: How important the flow and its steps are beside other jobs in a full worker, from -2 to 2.
         max_attempts: A step fails permanently after this many failed attempts, including crashes.
-        backoff: The longest delay before a step's first retry, in seconds. It doubles with each retry, up to an hour,
-            and the actual delay is random below it. A list gives the delay before each retry, and its last repeats.
+        backoff: The longest delay before a step's first retry, in seconds. It doubles with each retry until it
+            reaches an hour, and the actual delay is random below it. A list gives the delay before each retry, and
+            its last repeats.
         retry_for: The seconds after a step's first failure at which its last retry is due. Without ``max_attempts``,
             the number of attempts is then not limited.
         retry_rules: Overrides these three options for certain exceptions and their subclasses, as in

@@ -59,6 +59,13 @@ def assert_plan_was_followed():
     assert are_last == (False,) * (len(times) - 1) + (True,)
 
 
+@pytest.mark.parametrize(("backoff", "longest"), [(60.0, HOUR), (24.0 * HOUR, 24 * HOUR)])
+def test_a_backoff_doubles_up_to_an_hour_unless_it_is_longer(backoff, longest):
+    message = Message("id", b"", {h.ATTEMPTS: 8}, 0.0)
+    verdict = after_failure(message, FAILURE, RetryOptions(10, backoff, 3), Moment(1e9, "host", 0.5))
+    assert verdict.delay == longest / 2
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_an_attempt_knows_at_its_start_whether_the_verdict_will_bury_it(seed):
     chance = Random(seed)
@@ -167,14 +174,6 @@ def test_a_failure_is_remembered_until_its_long_retry_is_overdue():
     tracker.failed(1.0, "id", "ConnectionError", fate="retried", delay=6 * HOUR)
     assert failures_since_success([tracker.report(5 * HOUR)])
     assert not failures_since_success([tracker.report(8 * HOUR)])
-
-
-def test_a_single_backoff_above_an_hour_warns_once_and_names_the_list(caplog):
-    job("patient", backoff=[6 * HOUR])(lambda: None)
-    assert not caplog.text
-    capped = job("capped", backoff=6 * HOUR)(lambda: None)
-    assert caplog.text.count("backoff=[21600]") == 1
-    assert capped.queue.backoff == 6 * HOUR
 
 
 @pytest.mark.parametrize("options", [{"backoff": []}, {"backoff": [5, -1]}, {"backoff": ["5m"]}, {"retry_for": 0}])

@@ -91,7 +91,7 @@ def test_a_subclass_of_retry_needs_to_set_only_after(postroom: Room) -> None:
         ({"ValueError": RetryRule()}, "write {ValueError: RetryRule(max_attempts=1)}"),
         ({ValueError: RetryRule(max_attempts=0)}, "max_attempts after ValueError is 0, it must be at least 1"),
         ({ValueError: RetryRule(3, drop=True)}, "dropped after ValueError, so leave out max_attempts and backoff"),
-        ({ValueError: RetryRule(backoff=-1)}, "backoff after ValueError is -1; give 0 to 86400 seconds"),
+        ({ValueError: RetryRule(backoff=-1)}, "backoff after ValueError is -1; give 0 to 31536000 seconds"),
     ],
 )
 def test_invalid_retry_rules_are_refused(rules: Any, says: str) -> None:

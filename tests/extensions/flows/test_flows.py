@@ -677,7 +677,7 @@ def test_storing_a_notification_reads_no_more_if_there_are_many(
 
 
 def test_a_flow_whose_event_is_gone_is_taken_over(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    @flow("shop")
+    @flow("shop", backoff=0)
     def sell(run: Run, order: int) -> None:
         run.step(note, "pay")
 
@@ -687,6 +687,18 @@ def test_a_flow_whose_event_is_gone_is_taken_over(postroom: Room, monkeypatch: p
     monkeypatch.setattr("postroom.extensions.flows.journal.STALL_TIMEOUT", 0.0)
     postroom.drain()
     assert done == ["pay"]
+
+
+def test_a_flow_is_not_taken_over_within_its_backoff(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    @flow("shop", backoff=86_400)
+    def sell(run: Run, order: int) -> None:
+        run.step(note, "pay")
+
+    results("shop").add("order-7", "", 0, FlowState.RUNNING, "@5.0", b"null")
+    queue_json_publish("shop", 7, event_id="order-7")
+    monkeypatch.setattr("postroom.extensions.flows.journal.STALL_TIMEOUT", 0.0)
+    postroom.advance(3 * 3600)
+    assert done == []
 
 
 def test_an_async_flow_catches_the_timeout_of_its_wait(postroom: Room) -> None:

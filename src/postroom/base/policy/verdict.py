@@ -12,7 +12,7 @@ from postroom.base.wire.reply import Reply, error_reply
 from postroom.base.wire.steps import StepReport
 
 from .blame import ExitCause, ExitKind
-from .retry import NEWER_CODE_TIMEOUT, Backoff, backoff, listed_delay, newer_code_delay
+from .retry import MAX_BACKOFF, NEWER_CODE_TIMEOUT, Backoff, backoff, listed_delay, newer_code_delay
 from .retry_plan import RetryPlan
 from .retry_rule import RetryRule
 
@@ -223,7 +223,7 @@ def _retry_with_backoff(
     if isinstance(plan.backoff, tuple):
         delay = listed_delay(attempts, plan.backoff, moment.chance)
     else:
-        delay = backoff(attempts, plan.backoff, moment.chance)
+        delay = backoff(attempts, plan.backoff, moment.chance, max(MAX_BACKOFF, plan.backoff))
     delay = min(delay, options.until_next_run)
     if plan.retry_for is not None:
         period_end = (h.moment(headers, h.FIRST_FAILED) or moment.now) + plan.retry_for

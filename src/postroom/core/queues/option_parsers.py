@@ -7,11 +7,11 @@ returns the value in its normal form, which it must accept too, or raises Declar
 import math
 import re
 from collections.abc import Callable, Mapping
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 from postroom.base.policy.controls import RATE_EXAMPLES, parse_rate
-from postroom.base.policy.retry import MAX_BACKOFF, Backoff
+from postroom.base.policy.retry import Backoff
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.durations import in_seconds
 from postroom.base.wire.headers import MAX_PRIORITY
@@ -19,7 +19,6 @@ from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY
 from postroom.errors import DeclarationError
 
 MAX_SEARCH_FIELDS: Final = 10
-MAX_RULE_BACKOFF: Final = 86_400
 
 _GROUP_NAME: Final = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
 _RULES_EXAMPLE: Final = "{ValueError: RetryRule(max_attempts=1)}"
@@ -32,10 +31,6 @@ def warn(text: str) -> None:
     import logging  # Every command imports this module, and must start fast.
 
     logging.getLogger("postroom").warning("%s", text)
-
-
-_warn_once: Final = cache(warn)
-"""For the options that are parsed repeatedly, such as those of a task at each ``using``."""
 
 
 def accept_bools(parser: Parser) -> Parser:
@@ -101,23 +96,18 @@ def delay(label: str, value: Any, *, maximum: float = math.inf) -> float:
     """Parses a duration that may be 0."""
     seconds = _seconds(label, value, "seconds, such as 5")
     if not 0 <= seconds <= maximum:
-        expected = "at least 0 seconds" if maximum == math.inf else f"0 to {maximum} seconds"
+        expected = "at least 0 seconds" if maximum == math.inf else f"0 to {maximum:.0f} seconds"
         raise _invalid(label, seconds, expected)
     return seconds
 
 
-def backoff(label: str, value: Any, *, maximum: float = math.inf) -> Backoff:
-    """Parses a list of delays, or the first bound of an exponential backoff, which is at most ``maximum``."""
+def backoff(label: str, value: Any) -> Backoff:
+    """Parses a list of delays, or the first bound of an exponential backoff."""
     if isinstance(value, list | tuple):
         if not value:
             raise _invalid(label, value, "at least one delay, such as [5, 60, 3600]")
         return tuple(delay(f"{label}[{index}]", item, maximum=MAX_DELAY) for index, item in enumerate(value))
-    seconds: float = accept_bools(partial(delay, maximum=maximum))(label, value)
-    if seconds > MAX_BACKOFF:
-        _warn_once(
-            f"{label} is {seconds:.0f} s, but a single number never delays a retry by more than an hour. For longer "
-            f"delays, give a list, as in backoff=[{seconds:.0f}]"
-        )
+    seconds: float = accept_bools(partial(delay, maximum=MAX_DELAY))(label, value)
     return seconds
 
 
@@ -215,14 +205,10 @@ def retry_rules(label: str, rules: Any, *, drop_wins: bool = False) -> Any:
                 raise _invalid(attempts_label, rule.max_attempts, "a whole number")
             count(attempts_label, int(rule.max_attempts))
         if rule.backoff is not None:
-            rule_backoff(f"{label}: backoff after {name}", rule.backoff)
+            backoff(f"{label}: backoff after {name}", rule.backoff)
         if rule.retry_for is not None:
             waiting_time(f"{label}: retry_for after {name}", rule.retry_for)
     return rules
-
-
-def rule_backoff(label: str, value: Any) -> Backoff:
-    return backoff(label, value, maximum=MAX_RULE_BACKOFF)
 
 
 def _is_path(path: object) -> bool:

@@ -127,15 +127,7 @@ _parse_retention: Final = partial(parse.time_limit, example=86_400)
 _TABLE: Final = (
     # Retries and timeouts
     Option("max_attempts", 10, _parse_queue_count, Scope.QUEUE, Merge.INHERIT, for_steps=True),
-    Option(
-        "backoff",
-        5.0,
-        parse.backoff,
-        Scope.QUEUE,
-        Merge.INHERIT,
-        other_parsers={Api.TASK: parse.rule_backoff},
-        for_steps=True,
-    ),
+    Option("backoff", 5.0, parse.backoff, Scope.QUEUE, Merge.INHERIT, for_steps=True),
     Option("retry_for", None, parse.waiting_time, Scope.QUEUE, Merge.INHERIT, for_steps=True),
     Option(
         "retry_rules",
