@@ -181,11 +181,39 @@ from postroom import assign_queue
 @assign_queue("bills", once=True)
 def bill(number: int) -> None: pass
 """
+UNIQUE = """
+from postroom import job
+rendered = []
+@job(unique_by="page")
+def render(tenant: str, page: int) -> None: rendered.append(tenant)
+"""
+UNIQUE_TEST = """
+import unittest
+from asgiref.sync import async_to_sync
+from django.test import SimpleTestCase
+from django_tenants.utils import schema_context
+from postroom.testing import PostroomMixin
+from clients.jobs import render, rendered
+
+class Merging(PostroomMixin, SimpleTestCase):
+    databases = {"default"}
+
+    def test_it(self):
+        async def enqueue(tenant): await render.aenqueue(tenant, 7)
+        for tenant in ("first", "second"):
+            with schema_context(tenant):
+                render.enqueue(tenant, 7)
+                async_to_sync(enqueue)(tenant)
+        self.drain()
+        assert rendered == ["first", "second"], rendered
+
+assert unittest.TextTestRunner().run(Merging("test_it")).wasSuccessful()
+"""
 
 
 def test_publishing_works_with_django_tenants(shop: Shop) -> None:
     add_module(shop, "with_tenants.py", TENANTS)
-    for name, text in {"__init__": "", "models": CLIENTS, "workers": ONCE}.items():
+    for name, text in {"__init__": "", "models": CLIENTS, "workers": ONCE, "jobs": UNIQUE}.items():
         add_module(shop, f"clients/{name}.py", text)
     shop.env["DJANGO_SETTINGS_MODULE"] = "with_tenants"
     shop.runs(
@@ -204,6 +232,7 @@ with schema_context("first"):
 """
     )
     assert shop.invited() == ["a@x"]
+    shop.runs(UNIQUE_TEST)
 
 
 @pytest.mark.parametrize("pooled", [False, True], ids=["direct", "behind PgBouncer"])

@@ -366,11 +366,9 @@ def test_a_secret_that_a_consumer_cannot_read_changes_no_key(keys, monkeypatch):
 
 
 @pytest.mark.parametrize("limits", [{"rate": "1/s"}, {"limit": 1}])
-def test_a_limit_beside_a_unique_key_warns_unless_it_says_what_it_counts(limits, caplog):
-    declare(int, unique_by="key")
-    declare(int, unique_by="key", limit_by="shop", **limits)
-    confirmed = rules_of(declare(int, unique_by="key", limit_by="key", **limits))
-    assert not caplog.messages
-    assert rules_of(declare(int, unique_by="key", **limits)) == confirmed
-    assert "counts each unique key separately" in caplog.text
-    assert not confirmed.why_lines_are_needed()
+def test_a_limit_beside_a_unique_key_counts_the_queue_unless_limit_by_names_the_key(limits):
+    totals = {f"total_{name}": value for name, value in limits.items()}
+    assert rules_of(declare(int, unique_by="key", **limits)) == rules_of(declare(int, unique_by="key", **totals))
+    per_key = rules_of(declare(int, unique_by="key", limit_by="key", **limits))
+    assert per_key.total is None
+    assert not per_key.why_lines_are_needed()

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from postroom import Queue, Retry, Run, flow, job
+from postroom import Queue, Retry, Run, around_publish, current_job, flow, job
 from postroom.base.wire.message import Message, new_id
 from postroom.core.consumer.queue_selection import require_support
 from postroom.core.executor.executor import declaration_of
@@ -32,6 +32,53 @@ def test_tenants_take_turns(postroom):
     export.enqueue_many([("a",)] * 4 + [("b",)] * 2 + [("c",)])
     postroom.drain()
     assert "".join(ran) == "abcabaa"
+
+
+@pytest.mark.parametrize("options", [{}, {"keep": "first"}, {"debounce": 5}, {"rate": "1/s"}, {"queue": "pages"}])
+@pytest.mark.parametrize("is_sent_by_middleware", [False, True])
+def test_unique_jobs_are_merged_only_within_their_tenant(postroom, options, is_sent_by_middleware):
+    ran = []
+
+    @job(unique_by="page", **options)
+    def render(page: int) -> None:
+        ran.append(current_job().headers["tenant"])
+
+    if is_sent_by_middleware:
+
+        @around_publish
+        def send_tenant(queue, messages):
+            messages[0].headers.update(headers)
+            yield
+
+    for request, tenant in enumerate(("acme", "globex", "acme", "globex")):
+        headers = {"tenant": tenant, "request": request}
+        render.with_options(headers={} if is_sent_by_middleware else headers).enqueue(7)
+    postroom.advance(10)
+    assert sorted(ran) == ["acme", "globex"]
+
+
+def test_limit_by_keeps_its_key_for_all_tenants_beside_unique_by(postroom):
+    ran = []
+
+    @job(unique_by="host", limit_by="host", rate="1/s")
+    def crawl(host: str) -> None:
+        ran.append(current_job().headers["tenant"])
+
+    crawl.set_limits(key="example.com", paused=True)
+    for tenant in ("acme", "globex"):
+        crawl.with_options(headers={"tenant": tenant}).enqueue("example.com")
+    postroom.drain()
+    assert ran == []
+    crawl.set_limits(key="example.com", paused=False)
+    postroom.drain()
+    assert ran == ["acme", "globex"]
+
+
+def test_a_rate_beside_unique_by_is_changed_without_a_key(postroom):
+    @job(unique_by="contact", rate="1/s")
+    def sync(contact: int) -> None: ...
+
+    sync.set_limits(rate="2/s")
 
 
 def test_the_steps_of_flows_take_turns(postroom):
@@ -135,7 +182,8 @@ def test_a_priority_that_cannot_work_is_refused(postroom, options, says):
         ({"unique_by": "key", "keep": "first"}, True),
         ({"unique_by": "key", "limit_by": "key", "limit": 2}, True),
         ({"order_by": "key", "rate": "1/s"}, True),
-        ({"unique_by": "key", "rate": "1/s"}, False),
+        ({"unique_by": "key", "rate": "1/s"}, True),
+        ({"unique_by": "key", "limit_by": "key", "rate": "1/s"}, False),
         ({"limit_by": "key", "limit": 2}, False),
         ({"order_by": "key"}, False),
     ],

@@ -130,7 +130,7 @@ def _resolve_queue_setting(queue: str, rules: KeyRules, setting: Setting) -> Set
             f"queue {queue!r}: paused needs a key; for the whole queue, run `postroom pause {queue}` or "
             f"`postroom resume {queue}`"
         )
-    if setting in TOTALS and rules.throttle is not None and rules.throttle.by_key:
+    if setting in TOTALS and rules.has_limits_per_key:
         raise PostroomError(
             f"queue {queue!r}: its {setting} counts each key; give a key, or change "
             f"{TOTALS[setting]} for the whole queue"

@@ -16,7 +16,7 @@ from postroom.base.wire.message import Headers, bounded_key
 Keep = Literal["latest", "first"]
 
 UniqueKey = tuple[str, str, int]
-"""An opaque deduplication key. It consists of a field's name, its value and the payload's version."""
+"""An opaque deduplication key. It consists of a field's name with the tenant, its value and the payload's version."""
 
 LinePath = tuple[str, ...]
 """The names of an event's lines below the queue's: that of its tenant, then that of its ordering or unique key."""
@@ -126,6 +126,13 @@ class KeyRules(Struct, frozen=True, dict=True):
         return any(limits.interval for limits in self.limits.values())
 
     @cached_property
+    def has_limits_per_key(self) -> bool:
+        """Whether ``limit`` and ``rate`` count each key. Beside ``unique_by`` alone, they are stored as ``total``."""
+        if self.throttle is None or not self.throttle.by_key:
+            return False
+        return not self.throttle.unique or self.total is None or self.throttle.interval > 0
+
+    @cached_property
     def is_exclusive(self) -> bool:
         """Whether a running event keeps others from starting."""
         return any(self.limits[level].at_once for level in (QUEUE, *self.key_headers))
@@ -146,14 +153,14 @@ class KeyRules(Struct, frozen=True, dict=True):
             option = "fair_by, or limit_by without a limit or rate,"
             alternative = "use limit_by with a limit"
         elif self.total is not None:
-            option = "total_limit or total_rate beside limit_by or unique_by"
-            alternative = "limit either each key or the whole queue"
+            option = "a limit or rate for the whole queue beside limit_by or unique_by"
+            alternative = "leave out that key, or count each key with limit_by, limit and rate"
         elif self.priorities:
             option = "priorities=True"
             alternative = "use urgent=True, or another queue"
         elif any(uniqueness.debounce for uniqueness in self.unique.values()):
             option = "debounce"
-            alternative = 'give a rate, such as rate="1/m"'
+            alternative = 'give the same key as limit_by, and a rate such as rate="1/m"'
         elif any(uniqueness.keep == "first" for uniqueness in self.unique.values()):
             option = 'keep="first"'
             alternative = "use once=True with your own job_id"
@@ -210,19 +217,19 @@ def unique_key(headers: Headers) -> UniqueKey | None:
 
     Returns None for an event that must always run: one whose result is awaited; one that cancels another or only
     awaits its burial; and one without a key, from a foreign program. The key includes the payload's version, because
-    a consumer may be unable to read another version.
+    a consumer may be unable to read another version, and the tenant, which not every key header has.
     """
     if h.awaits_result(headers) or h.CANCELS in headers or h.BURYING in headers:
         return None
     version = h.number(headers, h.VERSION, 1)
     key = h.key(headers, h.UNIQUE_KEY)
     if key is not None:
-        return "", key, version
+        return stored_keys.tenant_suffix(headers), key, version
     field = h.text(headers, h.UNIQUE_BY)
     key = h.key(headers, h.LIMIT_KEY)
     if not field or key is None:
         return None
-    return field, key, version
+    return field + stored_keys.tenant_suffix(headers), key, version
 
 
 def _line_name(kind: str, headers: Headers, header: str) -> str:

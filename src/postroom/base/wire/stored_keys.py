@@ -136,6 +136,27 @@ def labelled_key(label: str, key: str) -> str:
     return bounded_key(f"{label}={key}")
 
 
+def tenant_suffix(headers: Headers) -> str:
+    """Returns what tells the unique keys of an event's tenant from those of others, or "" if it has no tenant."""
+    suffix = ""
+    for header in (h.TENANT, h.TENANT_SCHEMA):
+        if header in headers:
+            suffix += f"@{headers[header]}"
+    return suffix
+
+
+def add_tenant_to_unique_key(headers: Headers) -> None:
+    """Gives each tenant its own line, and so its own debounce and retries. A key that ``limit_by`` counts stays."""
+    if h.UNIQUE_KEY in headers:
+        header = h.UNIQUE_KEY
+    elif h.UNIQUE_BY in headers and h.LIMIT_BY not in headers:
+        header = h.LIMIT_KEY
+    else:
+        return
+    suffix = tenant_suffix(headers)
+    headers[header] = bounded_key(h.text(headers, header).removesuffix(suffix) + suffix)
+
+
 def describe_source(text: str | None) -> str:
     """Returns the names of a source's fields as the declaration has them, and the prefix of its secret keys."""
     if text is None:

@@ -26,7 +26,7 @@ from postroom.base.wire.message import (
     new_ids,
 )
 from postroom.base.wire.plain_words import in_plain_words
-from postroom.base.wire.stored_keys import labelled_key
+from postroom.base.wire.stored_keys import add_tenant_to_unique_key, labelled_key
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Route
@@ -197,7 +197,7 @@ def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
             headers[h.LIMIT_KEY] = ""
         else:
             headers[h.LIMIT_KEY] = queue.counted_by.key(payload, has_secrets=has_secrets)
-            if queue.counted_by is not route.unique_by:
+            if queue.counted_by is not route.unique_by or queue.counts_unique_key:
                 headers[h.LIMIT_BY] = queue.counted_by.name
     if queue.fair_by is not None:
         headers[h.FAIR_KEY] = queue.fair_by.key(payload, has_secrets=has_secrets)
@@ -210,6 +210,7 @@ def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
         # With ``UNIQUE_BY``, release 0.4 would keep one event of each limit key.
         unique_key = route.unique_by.key(payload, has_secrets=has_secrets)
         headers[h.UNIQUE_KEY] = labelled_key(route.unique_label, unique_key)
+    add_tenant_to_unique_key(headers)
     return headers
 
 

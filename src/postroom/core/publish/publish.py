@@ -10,6 +10,7 @@ from postroom.base.system.threads import is_service_thread, refuse_on_a_loop, st
 from postroom.base.wire.headers import NOT_BEFORE
 from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
 from postroom.base.wire.reserved_names import CONTROLS
+from postroom.base.wire.stored_keys import add_tenant_to_unique_key
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.queues import registry
@@ -416,4 +417,5 @@ def surrounded(queue: str, messages: Sequence[Message], publish: Callable[[], No
     with entered([partial(extension.around_publish, queue, messages) for extension in extensions]):
         for message in messages:
             check_headers(queue, message.headers)
+            add_tenant_to_unique_key(message.headers)
         publish()

@@ -295,8 +295,8 @@ class Queue(Route[P]):
             type in the handler's annotation, or else any JSON.
         max_attempts: An event becomes a dead letter after this many failed attempts, including crashes.
         backoff: The longest delay before the first retry, as seconds or a ``timedelta``. It doubles with each retry,
-            up to an hour. The actual delay is random, between 0 and this maximum. A list gives the delay before each
-            retry instead, up to a year. Its last delay repeats, and jitter shortens each by up to a tenth.
+            until it reaches an hour. The actual delay is random, between 0 and this maximum. A list gives the delay
+            before each retry instead, up to a year. The last one repeats, and jitter shortens each by up to a tenth.
         retry_for: The seconds after an event's first failure at which its last retry is due. If that fails, the event
             becomes a dead letter. Without ``max_attempts``, the number of attempts is then not limited.
         max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the time limit
@@ -314,12 +314,12 @@ class Queue(Route[P]):
         limit: How many events may run at the same time, on all machines together.
         rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s, m, h, d).
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
-        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by`` or ``unique_by``.
+        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by``.
         total_rate: Like ``rate``, but it always counts the whole queue.
         fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. Beside
             ``limit_by``, it must be the same key.
-        unique_by: A key. Of the waiting events with the same key, only one runs. Without ``limit_by``, the key also
-            applies to ``rate`` and ``limit``, and the declaration warns of that.
+        unique_by: A key. Of the waiting events with the same key, only one runs. Events of different tenants are
+            never merged.
         keep: Which event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a
             new event is skipped while another waits, runs or awaits a retry.
         debounce: With ``unique_by``, the seconds without a new event of its key after which an event runs.
@@ -367,6 +367,8 @@ class Queue(Route[P]):
         self.total: StartLimits | None = None
         self.counted_by: PayloadKey | None = None
         """The key to which the limits apply."""
+        self.counts_unique_key = False
+        """Whether ``limit_by`` names the key of ``unique_by``."""
         self.fair_by: PayloadKey | None = None
         self.inherits_tenants = False
         """Whether the events are the steps of a flow with ``limit_by``. They take turns if the broker can do that."""
@@ -392,11 +394,13 @@ class Queue(Route[P]):
         self._set_uniqueness()
         limits = _make_limits(options["limit"], options["rate"])
         self._set_keys(options["limit_by"], options["fair_by"], options["unique_by"], limits)
-        self._set_declared_limits(limits, _make_limits(options["total_limit"], options["total_rate"]))
+        total = _make_limits(options["total_limit"], options["total_rate"])
+        if options["limit_by"] is None or self.counted_by is None:
+            total = self._combine_limits(limits, total)
+            limits = UNLIMITED
+        self._set_declared_limits(limits, total)
         self._check_priorities()
         self._register()
-        if options["limit_by"] is None:
-            self._warn_of_limits_per_unique_key(options["limit"], options["rate"])
 
     def _register(self) -> None:
         queues = current().registry.queues
@@ -454,9 +458,9 @@ class Queue(Route[P]):
     ) -> None:
         """Sets the key that ``limit`` and ``rate`` count, and the one that takes turns. Raises DeclarationError."""
         self.counted_by = self.unique_by
-        # Such a ``limit_by`` only confirms the default, which every broker can enforce.
-        repeats_unique_key = limit_by == unique_by and limits.at_once <= 1
-        if limit_by is None or repeats_unique_key:
+        # One line then serves both options, which every broker can enforce.
+        self.counts_unique_key = limit_by is not None and limit_by == unique_by and limits.at_once <= 1
+        if limit_by is None or self.counts_unique_key:
             if fair_by is not None:
                 self.fair_by = PayloadKey(self.name, "fair_by", fair_by, self.payload)
             return
@@ -468,14 +472,8 @@ class Queue(Route[P]):
         else:
             self.counted_by = tenant
 
-    def _set_declared_limits(self, limits: StartLimits, total: StartLimits) -> None:
-        """Gives the limits to their levels. Raises DeclarationError."""
-        if self.counted_by is not None:
-            is_unique = self.counted_by is self.unique_by
-            at_once = max(limits.at_once, 1) if is_unique else limits.at_once
-            self.throttle = Throttle(at_once, limits.interval, by_key=True, unique=is_unique)
-            self.total = None if total == UNLIMITED else total
-            return
+    def _combine_limits(self, limits: StartLimits, total: StartLimits) -> StartLimits:
+        """Returns the limits of the whole queue, including ``limit`` and ``rate``. Raises DeclarationError."""
         for option, own, of_total in (
             ("limit", limits.at_once, total.at_once),
             ("rate", limits.interval, total.interval),
@@ -485,21 +483,17 @@ class Queue(Route[P]):
                     f"queue {self.name!r}: {option} and total_{option} both count the whole queue; leave out one of "
                     f"them, or give limit_by, so that {option} counts each key"
                 )
-        if limits != UNLIMITED or total != UNLIMITED:
-            self.throttle = Throttle(limits.at_once or total.at_once, limits.interval or total.interval)
+        return StartLimits(limits.at_once or total.at_once, limits.interval or total.interval)
 
-    def _warn_of_limits_per_unique_key(self, limit: int | None, rate: str | None) -> None:
-        given = [f"{option}={value!r}" for option, value in (("limit", limit), ("rate", rate)) if value is not None]
-        if not given or self.unique_by is None:
-            return
-        import logging
-
-        logging.getLogger("postroom").warning(
-            "%s has unique_by, so %s counts each unique key separately, and not the whole queue. To limit the whole "
-            "queue, write total_limit or total_rate. To keep a limit per key, set limit_by to the value of unique_by",
-            self.name,
-            " with ".join(given),
-        )
+    def _set_declared_limits(self, per_key: StartLimits, total: StartLimits) -> None:
+        """Gives the limits to their levels."""
+        if self.counted_by is not None:
+            is_unique = self.counted_by is self.unique_by
+            at_once = 1 if is_unique else per_key.at_once
+            self.throttle = Throttle(at_once, per_key.interval, by_key=True, unique=is_unique)
+            self.total = None if total == UNLIMITED else total
+        elif total != UNLIMITED:
+            self.throttle = Throttle(total.at_once, total.interval)
 
     def _check_priorities(self) -> None:
         if self.priorities and self.order is not None:

@@ -121,8 +121,8 @@ def job(name: Any = None, **options: Any) -> Any:
         max_attempts: The job becomes a dead letter after this many failed attempts, including crashes. The default is
             10.
         backoff: The longest delay before the first retry. The default is 5 seconds. This maximum doubles with each
-            retry, up to an hour, and the worker picks a random delay below it. You can also give a list of delays of
-            up to a year, such as ``[5, 300, 7200]``. The last one repeats, and jitter shortens each by up to 10 %.
+            retry until it reaches an hour, and the worker picks a random delay below it. You can also give a list of
+            delays, such as ``[5, 300, 7200]``. The last one repeats, and jitter shortens each by up to 10 %.
         retry_for: For how many seconds after its first failure the job is retried. Then it becomes a dead letter.
             If you give no ``max_attempts``, the job may have any number of attempts in that time.
         retry_rules: Overrides these three options for certain exceptions and their subclasses.
@@ -155,7 +155,7 @@ def job(name: Any = None, **options: Any) -> Any:
         limit: How many jobs may run at the same time, on all workers together.
         rate: How many jobs may start on all workers together, evenly spread, as in ``"100/m"`` (s, m, h, d).
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
-        total_limit: Like ``limit``, but always for the whole queue, even with ``limit_by`` or ``unique_by``.
+        total_limit: Like ``limit``, but always for the whole queue, even with ``limit_by``.
         total_rate: Like ``rate``, but always for the whole queue.
         fair_by: A key, such as the customer. Customers take turns, and a customer who is alone gets every worker. If
             you also give ``limit_by``, it must be the same key.
@@ -164,8 +164,8 @@ def job(name: Any = None, **options: Any) -> Any:
             ones wait while a failed job is retried. It cannot be combined with ``unique_by``.
 
     Other Parameters: Duplicates
-        unique_by: A key. Of the waiting jobs with the same key, only one runs. Without ``limit_by``, the key also
-            applies to ``rate`` and ``limit``, and the declaration warns of that.
+        unique_by: A key. Of the waiting jobs with the same key, only one runs. Jobs of different tenants are never
+            merged.
         keep: Which job of a ``unique_by`` key runs: the ``"latest"`` of those that wait, which is the default, or the
             ``"first"``. Then a new job is skipped while another waits, runs or awaits a retry.
         debounce: With ``unique_by``, the seconds without a new job of its key after which a job runs.

@@ -160,6 +160,8 @@ def typed_message(route: Route[Any], payload: Any, options: PublishOptions, orig
     message = message_of(route, content_of_json(route, payload, headers), options)
     if message.id == original.id:
         raise PostroomError(f"job {original.id} of {route.name} is run again as a new job: give another id, or none")
+    if h.TENANT_SCHEMA in headers:
+        message.headers[h.TENANT_SCHEMA] = headers[h.TENANT_SCHEMA]
     if h.CALL_DETAILS in headers:
         message.headers[h.CALL_DETAILS] = _call_details(original, payload)
     return message
