@@ -49,6 +49,10 @@ CALL_DETAILS: Final = "postroom-call-details"
 """JSON with the details of the call that the payload lacks."""
 VERSION: Final = "postroom-version"
 """The version of the payload. The default is 1."""
+LANGUAGE: Final = "postroom-language"
+"""The language that was active in Django, if that is not the project's default."""
+TIME_ZONE: Final = "postroom-time-zone"
+"""Likewise the time zone: its name, or else its offset."""
 CANCELS: Final = "postroom-cancels"
 """True for a cancellation. The handler does not run, now or later, for an event with this id."""
 REPLACES: Final = "postroom-replaces"
@@ -134,6 +138,7 @@ REASON: Final = "postroom-reason"
 HOST: Final = "postroom-host"
 """The host on which a dead letter was buried."""
 
+LOCALE: Final = (LANGUAGE, TIME_ZONE)
 _BURIAL_HEADERS: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
 _REQUEST_HEADERS: Final = (REPLY_TO, CORRELATION, DEADLINE, LIFETIME)
 _FAILURE_HEADERS: Final = (

@@ -22,7 +22,7 @@ MAX_ID_FIELDS: Final = 20
 MAX_ID_CALL_BYTES: Final = 500
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_CALL_HEADERS: Final = (h.VERSION, h.CALL, h.CALL_DETAILS, h.URGENT, h.PRIORITY, h.TIMEOUT, h.HARD_TIMEOUT)
+_CALL_HEADERS: Final = (h.VERSION, h.CALL, h.CALL_DETAILS, h.URGENT, h.PRIORITY, h.TIMEOUT, h.HARD_TIMEOUT, *h.LOCALE)
 _PLAIN_ENVELOPE: Final = ("task", "args", "kwargs", "priority", "run_after")
 """The fields of a call of Django's tasks. Celery's calls also have headers and a canvas, which may be private."""
 _TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage", "sentry-trace")

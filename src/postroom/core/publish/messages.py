@@ -31,6 +31,7 @@ from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Route
 from postroom.core.runtime.attempt import running
+from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, WrongPayload
 
 from .cancelled_ids import take_cancelled
@@ -62,7 +63,7 @@ NO_OPTIONS: Final = PublishOptions()
 
 def message_of(route: Route[Any], content: Content, options: PublishOptions = NO_OPTIONS) -> Message:
     """Returns the message for a new event. Raises WrongPayload for a wrong key, and PostroomError for an option."""
-    headers = content.headers | _headers_of(route, options)
+    headers = content.headers | _headers_of(route, options) | current().extensions.context_headers()
     event_id = options.event_id
     if event_id is None:
         event_id = new_id()
@@ -82,7 +83,7 @@ def message_of(route: Route[Any], content: Content, options: PublishOptions = NO
 
 def messages_of(route: Route[Any], contents: Iterable[Content], options: PublishOptions) -> list[Message]:
     """Does what ``message_of`` does for many events, each of which gets a new id."""
-    common_headers = _with_parent(route, None, _headers_of(route, options))
+    common_headers = _with_parent(route, None, _headers_of(route, options) | current().extensions.context_headers())
     contents = list(contents)
     ids = new_ids(len(contents))
     if job := _job_of(route, common_headers):
@@ -330,7 +331,7 @@ def delay_in_seconds(route: Route[Any], delay: float | timedelta, at: datetime |
     if at is not None:
         if delay:
             raise PostroomError(f"queue {route.name!r}: give delay= or at=, not both")
-        if getattr(at, "tzinfo", None) is None:
+        if not isinstance(at, datetime) or not current().extensions.is_unambiguous(at):
             raise PostroomError(
                 f"at={at!r} for queue {route.name!r} has no time zone: write datetime.now(UTC) or, in Django,"
                 " timezone.now(), plus a timedelta"

@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from postroom.base.databases.batches import Batches
 from postroom.base.settings import Settings
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.states import CancelOutcome
 
 from .attempt import Attempt
@@ -148,6 +148,15 @@ class Extension:
 
     may_block_publish = True
     """Whether ``around_publish`` may wait for something, so that async code must call it on a thread."""
+
+    def context_headers(self) -> Headers:
+        """Returns the headers that give a new event the caller's context. Unlike ``around_publish``, it always runs
+        in the caller's own thread or task."""
+        return {}
+
+    def uses_local_times(self) -> bool:
+        """Returns whether a ``datetime`` without a time zone means the process's local time in this application."""
+        return False
 
     def on_connect(self, settings: Settings, broker: "Broker") -> None:
         """Inspects the broker before this process first uses it. Raise SettingsError to refuse it."""

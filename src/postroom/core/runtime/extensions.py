@@ -3,10 +3,13 @@
 import sys
 from collections.abc import Callable, Collection, Container, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from datetime import datetime
 from importlib import import_module
 from typing import Any
 
 from msgspec import Struct
+
+from postroom.base.wire.message import Headers
 
 from .ending import Interest
 from .extension import Extension, QueuePolicy
@@ -127,6 +130,19 @@ class Extensions:
         are the built-in extensions that the queue's handler asks for."""
         policies = (extension.policy(queue) for extension in self.select(Extension.policy, names))
         return next(filter(None, policies), QueuePolicy())
+
+    def context_headers(self) -> Headers:
+        """Returns the ``context_headers`` of all installed extensions."""
+        headers: Headers = {}
+        for extension in self.installed:
+            headers |= extension.context_headers()
+        return headers
+
+    def is_unambiguous(self, moment: datetime) -> bool:
+        """Returns whether a time has a zone, or the application's times need none."""
+        if moment.utcoffset() is not None:
+            return True
+        return any(extension.uses_local_times() for extension in self.installed)
 
     def copy(self) -> "Extensions":
         """Returns an independent collection with the same installed extensions."""

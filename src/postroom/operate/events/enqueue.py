@@ -162,6 +162,10 @@ def typed_message(route: Route[Any], payload: Any, options: PublishOptions, orig
         raise PostroomError(f"job {original.id} of {route.name} is run again as a new job: give another id, or none")
     if h.TENANT_SCHEMA in headers:
         message.headers[h.TENANT_SCHEMA] = headers[h.TENANT_SCHEMA]
+    for name in h.LOCALE:  # The job is for the original's user, not for the operator.
+        message.headers.pop(name, None)
+        if name in headers:
+            message.headers[name] = headers[name]
     if h.CALL_DETAILS in headers:
         message.headers[h.CALL_DETAILS] = _call_details(original, payload)
     return message
