@@ -1,10 +1,12 @@
 """The checkpoints of a flow, and which of them belongs to each call in a replay.
 
 A checkpoint is named after its operation and numbered: ``charge``, ``charge#2``, and after the fifth restart
-``charge@5``. Sleeps and waits are matched by that name. A step is matched by its function and its arguments, so a
-deploy can add a step anywhere. Where a change could make a finished step run again, the replay is refused. To
-tell a step that was added from one that replaces a finished step, ``lookahead`` finds out which checkpoints the code
-still uses.
+``charge@5``. Sleeps and waits are matched by that name, so adding or removing one shifts the later ones.
+The replay is refused if that shows in their order among the other checkpoints.
+
+A step is matched by its function and its arguments, so a deploy can add a step anywhere. Where a change could make a
+finished step run again, the replay is refused. To tell a step that was added from one that replaces a finished step,
+``lookahead`` finds out which checkpoints the code still uses.
 
 The times of the checkpoints put them in the order of the function. So a step that a deploy has inserted gets a time
 just after that of the checkpoint before it.
@@ -36,8 +38,8 @@ ONCE: Final = "!"
 
 SPACING: Final = 0.001
 """The least seconds between the times of two checkpoints."""
-INSERTED_SPACING: Final = 0.00002
-"""Seconds between the time of an inserted checkpoint and that of the one before it."""
+INSERTED_SPACING: Final = 0.000001
+"""Seconds between the time of an inserted checkpoint and that of the one before it. A thousand fit into a gap."""
 
 _USE_PATCHED: Final = "Undo the change, or put it under run.patched, and requeue this flow"
 
@@ -67,6 +69,7 @@ class History:
         self.obsolete: set[str] = set()
         """The steps that earlier turns have left behind."""
         self._position = 0.0  # the time of the latest checkpoint that this run has passed
+        self._latest_pause: ResultRow | None = None  # the latest sleep or wait that this run has found
         self._end = 0.0  # the time of the latest checkpoint of all
         self._unvisited: dict[str, ResultRow] = {}
         self._unvisited_steps: defaultdict[str, dict[str, ResultRow]] = defaultdict(dict)  # by base
@@ -191,8 +194,17 @@ class History:
 
     # Sleeps, waits and patches
 
-    def next_named(self, base: str) -> tuple[str, ResultRow | None]:
-        """Returns the name of the next sleep, wait or patch with this base, and its checkpoint if it has one."""
+    def next_patch(self, patch: str) -> tuple[str, ResultRow | None]:
+        """Returns the name of a patch's checkpoint, and that checkpoint if there is one."""
+        name, row = self._next_named(f"patched {patch}")
+        return (name, None) if row is None else self._visit(row)
+
+    def next_sleep(self) -> tuple[str, ResultRow | None]:
+        """Returns the name of the next sleep, and its checkpoint if it has one. Raises FlowChanged."""
+        name, row = self._next_named("sleep")
+        return (name, None) if row is None else self._visit_pause(row)
+
+    def _next_named(self, base: str) -> tuple[str, ResultRow | None]:
         while True:
             self._called[base] += 1
             name = self._name(base, self._called[base])
@@ -200,16 +212,39 @@ class History:
             # The name may belong to a function that is called ``sleep``, or to a notification that ends in ``#2``.
             if name not in self._named and (row is None or not row.source):
                 self._named.add(name)
-                return (name, None) if row is None else self._visit(row)
+                return name, row
+
+    def _visit_pause(self, row: ResultRow) -> tuple[str, ResultRow]:
+        if row.at < self._position:
+            self.refuse_shifted(row)
+        self._latest_pause = row
+        return self._visit(row)
+
+    def _is_before_pause(self, row: ResultRow) -> bool:
+        return self._latest_pause is not None and row.at < self._latest_pause.at
+
+    def refuse_shifted(self, pause: ResultRow) -> NoReturn:
+        """Raises FlowChanged for the checkpoint of a sleep or a wait that another call would take."""
+        self._refuse(
+            pause, f"began at another place, so a sleep or a wait was added, removed or moved. {_USE_PATCHED}"
+        )
 
     def next_wait(self, base: str, names: Sequence[str]) -> tuple[str, ResultRow | None]:
         """Returns the name of the next wait, and its checkpoint if it has one. A wait whose ``names`` have changed
         keeps its checkpoint if they overlap the old ones. Raises FlowChanged if it has ended with a name that is
-        gone."""
-        name, row = self.next_named(base)
-        if row is not None or not self.is_replaying:
+        gone, or if it would get the checkpoint or the notification of another wait."""
+        name, row = self._find_wait(base, names)
+        for other in self._unvisited.values():
+            if other is row:
+                break
+            if (taken := taken_in(other)) is not None and taken.name in names:
+                self.refuse_shifted(other)
+        return (name, None) if row is None else self._visit_pause(row)
+
+    def _find_wait(self, base: str, names: Sequence[str]) -> tuple[str, ResultRow | None]:
+        name, row = self._next_named(base)
+        if row is not None or (following := self.following) is None:
             return name, row
-        following = next(checkpoint for checkpoint in self._unvisited.values() if checkpoint.at > self._position)
         stored_base = self._parse(following.step)[0]
         if (
             following.source
@@ -222,7 +257,7 @@ class History:
         self._named.discard(name)
         self._called[base] -= 1
         self._named.add(following.step)
-        return self._visit(following)
+        return following.step, following
 
     # Steps
 
@@ -251,6 +286,8 @@ class History:
     def next_step(self, call: StepCall) -> tuple[str, ResultRow | None]:
         """Returns the name of a step, and its checkpoint if it has one. Raises FlowChanged and NeedsLookahead."""
         if self._unvisited and (row := self._match(call)) is not None:
+            if self._latest_pause is not None and self._is_before_pause(row):
+                self.refuse_shifted(self._latest_pause)
             self._replayed[call.identity, call.digest] = row
             return self._visit(row)
         twin = self._replayed.get((call.identity, call.digest))
@@ -286,7 +323,8 @@ class History:
     def _match(self, call: StepCall) -> ResultRow | None:
         compared: list[tuple[ResultRow, CheckpointMatch]] = []
         for row in self._namesakes(call):
-            if (likeness := call.compare(row.source)) is CheckpointMatch.SAME:
+            likeness = call.compare(row.source)
+            if likeness is CheckpointMatch.SAME and not self._is_before_pause(row):
                 return row
             compared.append((row, likeness))
         namesakes = {row.step for row, _ in compared}

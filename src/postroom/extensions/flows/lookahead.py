@@ -95,8 +95,8 @@ class Lookahead(Execution):
         self.has_guessed = True
         return [self._guess] * len(items.payloads)
 
-    def sleep(self, pause: Pause) -> None:
-        name, row = self._history.next_named("sleep")
+    def sleep(self, pause: Pause, site: str) -> None:
+        name, row = self._history.next_sleep()
         self._count(row)
         self._check_cancelled(name, is_over=True)
 

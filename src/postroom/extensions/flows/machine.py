@@ -260,6 +260,7 @@ def _suspended(stored: StoredFlow, suspension: Suspension, **changes: object) ->
     names = list(suspension.notifications)
     step = NOTIFIED + names[0] if names else suspension.operation
     previous = stored.record.previous if stored.state in SUSPENDED else stored.runner
+    changes["sleep"] = suspension.sleep or stored.record.sleep
     record = replace(stored.record, step=step, previous=previous, suspension=suspension, reason="", **changes)
     if suspension.until is None or names:
         return StoredFlow(FlowState.WAITING, "", record)

@@ -35,18 +35,28 @@ WAIT: Final = "wait_for "
 SUSPENDED: Final = (FlowState.WAITING, FlowState.SLEEPING)
 
 
+class SleepCall(Struct, frozen=True):
+    """The call that has begun the sleep ``operation``. ``site`` is a digest of its place in the code."""
+
+    operation: str
+    site: str
+    seconds: float
+
+
 class Suspension(Struct, frozen=True, omit_defaults=True):
     """What a suspended flow waits for. Without an ``operation``, it can resume at once.
 
     ``operation`` is the name of the sleep, wait or parallel step. ``items`` is the number of the step's results.
     ``notifications`` maps each awaited name to the number of the last notification that the flow has seen. ``until``
-    is the end of the sleep or the deadline of the wait, in seconds since the epoch.
+    is the end of the sleep or the deadline of the wait, in seconds since the epoch. ``sleep`` is set if the sleep
+    has just begun.
     """
 
     operation: str = ""
     items: int = 0
     notifications: dict[str, int] = {}
     until: float | None = None
+    sleep: SleepCall | None = None
 
 
 class TakenNotification(Struct, frozen=True, omit_defaults=True):
@@ -99,6 +109,8 @@ class FlowRecord(Struct, frozen=True, omit_defaults=True):
     """The checkpoints to delete before the next replay, because the flow was rewound."""
     reason: str = ""
     """Why the flow is dead."""
+    sleep: SleepCall | None = None
+    """The latest sleep. Release 0.10 ignores this field."""
 
     @property
     def can_resume(self) -> bool:

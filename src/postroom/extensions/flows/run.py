@@ -2,10 +2,12 @@
 results."""
 
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from zlib import crc32
 
 from postroom.base.signals import Retry
 from postroom.errors import StepFailed
@@ -107,10 +109,10 @@ class _Operations:
         items = steps.of_function(self._execution.definition, function, [call], once=once, options=self._options)
         return self._execution.parallel(items, return_exceptions=False)[0]
 
-    def _sleep(self, seconds: Pause, parts: dict[str, float]) -> None:
+    def _sleep(self, seconds: Pause, parts: dict[str, float], site: str) -> None:
         if parts and isinstance(seconds, int | float):
             seconds = timedelta(seconds=seconds)
-        self._execution.sleep(cast(timedelta, seconds) + timedelta(**parts) if parts else seconds)
+        self._execution.sleep(cast(timedelta, seconds) + timedelta(**parts) if parts else seconds, site)
 
 
 class Run(_Operations):
@@ -238,7 +240,7 @@ class Run(_Operations):
             **parts: The keyword arguments of ``timedelta``.
         """
         with self._execution:
-            self._sleep(seconds, parts)
+            self._sleep(seconds, parts, _call_site())
 
     @overload
     def wait_for(self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...
@@ -435,7 +437,7 @@ class AsyncRun(_Operations):
 
     async def sleep(self, /, seconds: Pause = 0, **parts: float) -> None:
         """Suspends the flow for a time, as ``Run.sleep`` does."""
-        await self._blocking(self._sleep, seconds, parts)
+        await self._blocking(self._sleep, seconds, parts, _call_site())
 
     @overload
     async def wait_for(self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...
@@ -452,3 +454,10 @@ class AsyncRun(_Operations):
     async def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Starts the flow again with new arguments, as ``Run.restart`` does."""
         await self._blocking(self._execution.restart, args, kwargs)
+
+
+def _call_site() -> str:
+    """Returns a digest of the place from which the caller was called. It changes with the instructions of that
+    function, but not with its file, its comments or the values of its constants."""
+    frame = sys._getframe(2)
+    return f"{crc32(frame.f_code.co_code):x}:{frame.f_lasti}"
