@@ -36,6 +36,7 @@ OPEN_TO_TASKS = (
     "postroom.base.system.module_source",
     "postroom.base.system.time_of_day",
     "postroom.base.wire.flow_queues",
+    "postroom.base.wire.headers",
     "postroom.base.wire.plain_arguments",
     "postroom.base.wire.plain_secrets",
     "postroom.django.connections",

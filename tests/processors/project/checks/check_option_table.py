@@ -98,7 +98,7 @@ def declare_task(name, options):
     with patch.object(backend_module, "PublishOptions", wraps=backend_module.PublishOptions) as publish:
         task.enqueue(1)
     token = running_task.set(task)
-    rules = dict(TaskRetryRules({}))
+    rules = dict(TaskRetryRules({}, {}))
     running_task.reset(token)
     return {**publish.call_args.kwargs, "rules": rules}
 
