@@ -77,7 +77,8 @@ def test_no_event_finds_what_another_has_left(
 
     def is_decided() -> bool:
         reports = found()
-        return {number for number, _ in reports} == expected or any(what for _, what in reports)
+        # An event that leaves an aborted transaction is buried too.
+        return {number for number, _ in reports} >= expected or any(what for _, what in reports)
 
     manage = str(PROJECT / "manage.py")
     with site.running(sys.executable, manage, "process_queue", "--all", "--processes", "1", cwd=tmp_path):

@@ -1,11 +1,11 @@
 """Manages database connections around each ``consume``, as Django does around each request.
 
 On each thread that runs code of an event, a connection that is broken or older than CONN_MAX_AGE is closed before and
-afterwards, an open transaction is rolled back, and Django's wrapper is restored (``wrapper_state``). If a transaction
-is open before the event, it belongs to a test and its connection stays as it is. With the default of CONN_MAX_AGE,
-``idle_connections`` keeps what Django closes for a later event. With another value, ``persistent_connections`` shares
-what Django keeps open among the threads. ``runtime.statements`` watches the connections meanwhile, so that it can
-cancel their statements.
+afterwards, an open transaction is rolled back, which fails the event if it has written, and Django's wrapper is
+restored (``wrapper_state``). If a transaction is open before the event, it belongs to a test and its connection stays
+as it is. With the default of CONN_MAX_AGE, ``idle_connections`` keeps what Django closes for a later event. With
+another value, ``persistent_connections`` shares what Django keeps open among the threads. ``runtime.statements``
+watches the connections meanwhile, so that it can cancel their statements.
 
 This covers the handler's thread, the steps of flows, ``on_buried``, and the threads of ``sync_to_async``. With
 ``thread_sensitive=False``, ``asyncio.to_thread`` and ``run_in_executor(None, …)``, each call starts clean. A thread
@@ -22,7 +22,6 @@ the same login. Postroom's own connections set it for each transaction there.
 """
 
 import asyncio
-import logging
 import select
 import threading
 import weakref
@@ -42,19 +41,16 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from postroom.base.databases import drivers
-from postroom.base.formatting import format_names
 from postroom.base.system.idle_threads import ShrinkingThreadPool
 from postroom.base.wire.event import Event
 from postroom.extend import ConsumeMiddleware, Handler, StatementScope, StatementWatch
 
 from . import idle_connections, persistent_connections
 from .closing import close_if_obsolete, close_or_warn
+from .uncommitted_writes import IN_TRANSACTION, has_uncommitted_writes, refuse_uncommitted_writes
 from .wrapper_state import WrapperState
 
-log = logging.getLogger("postroom")
-
 _IDLE: Final = 0  # libpq's PQTRANS_IDLE
-_IN_TRANSACTION: Final = 1  # MySQL's SERVER_STATUS_IN_TRANS
 
 
 class FreshConnections(ConsumeMiddleware):
@@ -101,7 +97,7 @@ _CLOSING_STRAYS: Final = _ClosingStrays()
 @contextmanager
 def _around_call(call: StatementScope) -> Iterator[None]:
     with call:
-        yield from _on_this_thread(())
+        yield from _on_this_thread()
 
 
 def _when_connected(connection: Any, **kwargs: Any) -> None:
@@ -179,12 +175,13 @@ def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[No
     FORCE_SCRIPT_NAME. Middleware for ``around_consume``."""
     if settings.FORCE_SCRIPT_NAME:
         set_script_prefix(settings.FORCE_SCRIPT_NAME)  # `django.setup()` sets it only for its own thread
-    thread = _EventThread(events)
+    thread = _EventThread()
     token = SyncToAsync.thread_sensitive_context.set(_IN_AN_EVENT)
     _event_thread.set(thread)
     succeeded = False
     try:
-        yield from _on_this_thread(events) if asyncio._get_running_loop() is None else _in_this_task()
+        yield from _on_this_thread() if asyncio._get_running_loop() is None else _in_this_task()
+        refuse_uncommitted_writes(thread.with_writes)
         succeeded = True
     finally:
         thread.end(succeeded=succeeded)
@@ -207,7 +204,7 @@ class _UnfinishedUses(threading.local):
 _unfinished = _UnfinishedUses()
 
 
-def _on_this_thread(events: tuple[Event, ...]) -> Iterator[None]:
+def _on_this_thread() -> Iterator[None]:
     """Begins a ``_ConnectionUse`` of this thread's connections. Returns a generator that yields once, then ends it.
 
     First it ends any earlier use whose generator was interrupted by a time limit. A use whose generator is still
@@ -217,7 +214,7 @@ def _on_this_thread(events: tuple[Event, ...]) -> Iterator[None]:
     for earlier in reversed([*uses]) if uses else ():
         if getattr(uses[earlier](), "gi_frame", None) is None:
             earlier.end(succeeded=False)
-    use = _ConnectionUse(events)
+    use = _ConnectionUse()
     generator = _ending(use)
     uses[use] = weakref.ref(generator)
     return generator
@@ -226,6 +223,7 @@ def _on_this_thread(events: tuple[Event, ...]) -> Iterator[None]:
 def _ending(use: "_ConnectionUse") -> Iterator[None]:
     try:
         yield
+        refuse_uncommitted_writes(use.find_writes())
     except GeneratorExit:
         # A time limit interrupted the middleware, and Python now deletes the generator. Another event may be running.
         raise
@@ -258,8 +256,7 @@ class _EventThread:
     the event if it no longer waits for a call that is still running. Its tenant moves with it, but a transaction
     cannot, so an event that has one open stays on its thread."""
 
-    def __init__(self, events: tuple[Event, ...]) -> None:
-        self._events = events
+    def __init__(self) -> None:
         self._taken: tuple[ShrinkingThreadPool, Future[_ConnectionUse]] | None = None
         self._late: dict[asyncio.Task[Any], _EventThread] | None = None
         self._calls: list[tuple[Future[Any], asyncio.Task[Any] | None]] = []  # with the tasks that have made them
@@ -268,9 +265,16 @@ class _EventThread:
     def is_taken(self) -> bool:
         return self._taken is not None
 
+    @property
+    def with_writes(self) -> list[str]:
+        """The databases on which the event's last call has left uncommitted writes."""
+        if self._taken is None or not self._taken[1].done():
+            return []
+        return self._taken[1].result().with_writes
+
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         if self._late is not None:
-            return _get_thread_of_late_task(self._late, self._events).submit(function)
+            return _get_thread_of_late_task(self._late).submit(function)
         task = asyncio.current_task()
         while self._calls and self._calls[0][0].done():  # the thread runs them in order
             del self._calls[:1]
@@ -289,7 +293,7 @@ class _EventThread:
             except IndexError:
                 thread = ShrinkingThreadPool("postroom-django", max_threads=1)
             thread.is_reserved = True  # It has the event's connections, however long the event awaits something else.
-            self._taken = thread, thread.submit(_begin, tenants, self._events)
+            self._taken = thread, thread.submit(_begin, tenants)
         thread, use = self._taken
         call = thread.submit(_call, use, StatementScope.for_thread(), function)
         self._calls.append((call, task))
@@ -313,8 +317,8 @@ class _EventThread:
             cleaned.add_done_callback(lambda _: _idle.append(thread))
 
 
-def _begin(tenants: _Tenants, events: tuple[Event, ...]) -> "_ConnectionUse":
-    use = _ConnectionUse(events)
+def _begin(tenants: _Tenants) -> "_ConnectionUse":
+    use = _ConnectionUse()
     for alias, tenant in tenants.items():
         connections[alias].set_tenant(*tenant)  # type: ignore[attr-defined]
     use.tenants = tenants
@@ -330,11 +334,11 @@ def _call(use: "Future[_ConnectionUse]", call: StatementScope, function: Callabl
             use.result().note_state()
 
 
-def _get_thread_of_late_task(late: dict[asyncio.Task[Any], _EventThread], events: tuple[Event, ...]) -> _EventThread:
+def _get_thread_of_late_task(late: dict[asyncio.Task[Any], _EventThread]) -> _EventThread:
     task = asyncio.current_task()
     assert task is not None
     if task not in late:
-        late[task] = _EventThread(events)
+        late[task] = _EventThread()
         task.add_done_callback(lambda ended: late.pop(ended).end(succeeded=True))
     return late[task]
 
@@ -356,8 +360,7 @@ SyncToAsync.context_to_thread_executor[_IN_AN_EVENT] = _OnEventThread()
 class _ConnectionUse:
     """One event's use of the calling thread's connections. It begins when it is created."""
 
-    def __init__(self, events: tuple[Event, ...]) -> None:
-        self._events = events
+    def __init__(self) -> None:
         self._held: set[str] = set()
         self._states: dict[str, WrapperState] = {}
         self._loans: dict[str, persistent_connections.ConnectionLoan] = {}
@@ -365,6 +368,7 @@ class _ConnectionUse:
         self.watch: StatementWatch | None = None  # it begins with the first connection
         self.tenants: _Tenants = {}
         self.in_transaction = False
+        self.with_writes: list[str] = []
         _unfinished.latest = self
         for database in _wrappers():
             if database.in_atomic_block:
@@ -405,8 +409,14 @@ class _ConnectionUse:
             if drivers.PostgreSQL(driver).is_idle:
                 drivers.check_client(driver, driver.info.backend_pid)
 
+    def find_writes(self) -> list[str]:
+        """Returns the aliases of the databases on which the event has uncommitted writes."""
+        databases = (database for database in _wrappers() if database.alias not in self._held)
+        return [database.alias for database in databases if has_uncommitted_writes(database)]
+
     def note_state(self) -> None:
-        """Sets ``tenants`` and ``in_transaction`` to what a call of ``sync_to_async`` has left for the next one."""
+        """Notes what a call of ``sync_to_async`` has left for the next one."""
+        self.with_writes = self.find_writes()
         databases = [database for database in _wrappers() if database.alias not in self._held]
         self.in_transaction = any(database.in_atomic_block for database in databases)
         self.tenants = {
@@ -426,7 +436,7 @@ class _ConnectionUse:
         self._end_watch()
         for database in _wrappers():
             if database.alias not in self._held:
-                _clean(database, self._states.get(database.alias), self._events, succeeded=succeeded)
+                _clean(database, self._states.get(database.alias), succeeded=succeeded)
                 if database.alias in self._loans:
                     self._loans[database.alias].end()
         uses = _unfinished.uses
@@ -478,7 +488,7 @@ def _has_unread_input(database: Any) -> bool:
     return bool(poll.poll(0))
 
 
-def _clean(database: Any, state: WrapperState | None, events: tuple[Event, ...], succeeded: bool) -> None:
+def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
     """Removes what an event has left on a database wrapper: keeps its connection for reuse or closes it if it is not
     clean, and restores ``state``. The wrapper is closed and replaced if it is still in ``atomic()``, or if the event
     has created it, in which case ``state`` is None."""
@@ -488,16 +498,7 @@ def _clean(database: Any, state: WrapperState | None, events: tuple[Event, ...],
         close_or_warn(alias, database.close)
 
     idle_connections.release(database, succeeded=succeeded)
-    if database.in_atomic_block:
-        # A time limit can interrupt the end of a transaction. Such a transaction is never committed, so the next
-        # event must not use it.
-        log.warning(
-            "a job (%s) left a transaction open on database %r, for example because its timeout interrupted it. The "
-            "transaction is rolled back, so its writes are discarded. The rollback causes no retry: if the job "
-            "counts as succeeded, enqueue it again to redo those writes",
-            format_names([f"{event.queue} {event.id}" for event in events]) or "id unknown",
-            alias,
-        )
+    # A time limit can interrupt the end of a transaction. The next event must not use such a transaction.
     if database.in_atomic_block or state is None or state.database is not database:
         close()
         connections[alias] = connections.create_connection(alias)
@@ -522,7 +523,7 @@ def _is_ready(database: Any, succeeded: bool) -> bool:
         elif database.vendor == "sqlite":
             idle = not driver.in_transaction
         else:  # PyMySQL has this attribute. Other drivers do not tell
-            idle = not getattr(driver, "server_status", 0) & _IN_TRANSACTION
+            idle = not getattr(driver, "server_status", 0) & IN_TRANSACTION
         return idle and not database.needs_rollback and (succeeded or not database.autocommit or database.is_usable())
     except (Error, database.Database.Error):
         return False

@@ -18,6 +18,7 @@ from django.test import override_settings
 from postroom.base.signals import TimeLimitReached
 from postroom.django import connections as postroom_connections
 from postroom.django.connections import with_fresh_connections
+from postroom.errors import PostroomError
 
 from .executor_runs import run_as_executor
 
@@ -76,7 +77,7 @@ def test_a_tests_transaction_stays() -> None:
 
 
 def test_a_transaction_that_a_consume_left_open_is_rolled_back() -> None:
-    with around("q", ()):
+    with pytest.raises(PostroomError, match="writes are rolled back"), around("q", ()):  # noqa: PT012
         transaction.atomic().__enter__()
         Guest.objects.create(email="a@x")
     with around("q", ()):
@@ -227,18 +228,40 @@ def test_what_a_receiver_adds_stays_with_its_connection(max_age: float | None) -
 def test_a_transaction_that_django_does_not_know_is_rolled_back(max_age: float | None) -> None:
     if connection.vendor == "mysql" and connection.Database.__name__ != "pymysql":
         pytest.skip("mysqlclient does not tell whether a transaction is open")
-    with around("q", ()):
+    with pytest.raises(PostroomError, match="writes are rolled back"), around("q", ()):  # noqa: PT012
         connection.cursor().execute("BEGIN")
         connection.cursor().execute("INSERT INTO guests_guest (email, greeted) VALUES ('a@x', false)")
     with around("q", ()):
         assert Guest.objects.count() == 0
 
 
+@pytest.mark.databases("sqlite", "postgres")
+def test_an_event_that_has_only_read_may_leave_its_transaction_open() -> None:
+    with around("q", ()):
+        transaction.set_autocommit(False)
+        assert Guest.objects.count() == 0
+
+
+@pytest.mark.databases("sqlite", "postgres")
+def test_an_async_event_fails_if_its_last_call_leaves_uncommitted_writes() -> None:
+    async def event(*, commits: bool) -> None:
+        with around("q", ()):
+            await sync_to_async(transaction.set_autocommit)(False)
+            await Guest.objects.acreate(email="a@x")
+            if commits:
+                await sync_to_async(transaction.commit)()
+
+    with pytest.raises(PostroomError, match="open transaction on database 'default'"):
+        asyncio.run(event(commits=False))
+    asyncio.run(event(commits=True))
+    assert Guest.objects.count() == 1
+
+
 def test_without_autocommit_an_event_commits_nothing_of_another(
     max_age: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
-    with around("q", ()):
+    with pytest.raises(PostroomError, match="writes are rolled back"), around("q", ()):  # noqa: PT012
         Guest.objects.create(email="a@x")
         first = connection.connection
     with around("q", ()):

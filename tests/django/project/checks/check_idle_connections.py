@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from postroom.base.signals import TimeLimitReached
 from postroom.django import idle_connections
 from postroom.django.connections import close_all
+from postroom.errors import PostroomError
 from testbed.proxy import Proxy
 from testbed.waiting import eventually
 
@@ -234,7 +235,7 @@ def test_nothing_of_an_event_reaches_the_next(events: list[tuple[list[Any], bool
     with event():
         new = state()
     for actions, fails in events:
-        with suppress(TimeLimitReached), event():
+        with suppress(TimeLimitReached, PostroomError), event():  # It may leave a failed transaction.
             for action in actions:
                 with suppress(Exception):
                     do(action)
