@@ -6,7 +6,7 @@ import re
 import sys
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from email.message import Message
 from email.utils import formatdate
 from functools import cache
@@ -17,7 +17,7 @@ import msgspec
 from django.conf import settings
 from django.core.mail import DNS_NAME, EmailMessage, EmailMultiAlternatives, make_msgid
 from django.core.mail.backends.base import BaseEmailBackend
-from django.db import DatabaseError
+from django.db import DatabaseError, connection, connections, transaction
 from django.utils.module_loading import import_string
 
 from postroom import current_events, queue_json_publish, queue_json_publish_many
@@ -46,9 +46,10 @@ _NON_RENDERING_METHODS = ("attach", "attach_alternative", "attach_file", "body_c
 class EmailBackend(BaseEmailBackend):
     """An email backend that publishes each mail as an event, which a worker sends.
 
-    Inside a transaction, the events are part of it. The exceptions are ``fail_silently`` and mails from a logging
-    handler, because error reports must arrive even after a rollback. A logging handler's mail about one of
-    those reports is discarded, because it would fail in the same way, without end.
+    Inside a transaction, the events are part of it. Error reports must arrive even after a rollback, so they are the
+    exception: mails from a logging handler, and those with ``fail_silently`` that go to ``ADMINS`` or are sent while
+    an exception is handled. A logging handler's mail about one of its own reports is discarded, because it would fail
+    in the same way, without end.
 
     ``mailer`` is the alias in Django's ``MAILERS`` that the worker sends with.
 
@@ -87,14 +88,30 @@ class EmailBackend(BaseEmailBackend):
         for mail in mails:
             mail.is_single = is_single
             mail.is_report = is_report
-        silently = self.fail_silently or is_report
+        if not self.fail_silently and not is_report:
+            publish(mails)
+            return len(mails)
+        if not is_report and not _may_report_error(mails) and _in_transaction():
+            # The savepoint keeps the caller's transaction usable. If that cannot take the mails, they go at once.
+            savepoint = transaction.atomic() if connection.in_atomic_block else nullcontext()
+            with suppress(PostroomError, DatabaseError), savepoint:
+                publish(mails.copy())  # It replaces a large mail by a reference to its row.
+                return len(mails)
         try:
-            publish(mails, outbox=not silently)
+            publish(mails, outbox=False)
         except (PostroomError, DatabaseError):
-            if not silently:
-                raise
             return 0
         return len(mails)
+
+
+def _in_transaction() -> bool:
+    return any(database.in_atomic_block for database in connections.all(initialized_only=True))
+
+
+def _may_report_error(mails: list[Mail]) -> bool:
+    admins = {address_of(admin if isinstance(admin, str) else admin[1]) for admin in settings.ADMINS}
+    recipients = {address_of(address) for mail in mails for address in (*mail.to, *mail.cc, *mail.bcc)}
+    return sys.exception() is not None or recipients <= admins
 
 
 def target_mailers() -> Iterator[str]:

@@ -840,6 +840,24 @@ def test_reports_of_errors_do_not_depend_on_the_transaction(postroom: Any, setti
     assert [event.subject for event in postroom.published(emails)] == ["[Django] An error of the database"]
 
 
+def test_a_mail_that_may_fail_silently_follows_the_transaction_unless_it_reports_an_error(
+    postroom: Any, settings: Any
+) -> None:
+    settings.ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
+    with transaction.atomic():
+        mail.send_mail("Rolled back", "", None, ["ada@example.com"], fail_silently=True)
+        mail.mail_admins("To the admins", "", fail_silently=True)
+        try:
+            raise ValueError
+        except ValueError:
+            mail.send_mail("About an exception", "", None, ["billing@example.com"], fail_silently=True)
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        assert mail.send_mail("Committed", "", None, ["ada@example.com"], fail_silently=True) == 1
+    subjects = [event.subject for event in postroom.published(emails)]
+    assert subjects == ["[Django] To the admins", "About an exception", "Committed"]
+
+
 def test_the_logs_mails_to_admins_do_not_depend_on_the_transaction(postroom: Any, settings: Any) -> None:
     settings.ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
     if django.VERSION >= (6, 1):
