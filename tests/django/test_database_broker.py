@@ -30,6 +30,22 @@ def test_migrate_makes_the_tables(shop: Shop) -> None:
     assert "relay" not in doctor
 
 
+def test_flush_empties_the_queues_but_its_signal_alone_does_not(shop: Shop) -> None:
+    output = shop.runs(
+        """
+from django.core.management import call_command
+from django.core.management.sql import emit_post_migrate_signal
+from postroom.core.runtime.runtime import broker
+invite("a@x")
+emit_post_migrate_signal(0, False, "default")
+print(broker().figures("invites").ready)
+call_command("flush", interactive=False)
+print(broker().figures("invites").ready)
+"""
+    )
+    assert output.split() == ["1", "0"]
+
+
 def test_its_url_needs_no_relay_either(shop: Shop, database: Database, postgres_server: Postgres) -> None:
     shop.env["PROJECT_BROKER"] = postgres_server.address(str(database.django["NAME"]))
     doctor = shop.python(str(PROJECT / "manage.py"), "postroom", "doctor").stdout

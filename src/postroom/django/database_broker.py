@@ -5,8 +5,10 @@ copies it, which PostgreSQL refuses as long as anybody else is connected.
 """
 
 import re
+import sys
 from collections.abc import Mapping
 from functools import lru_cache
+from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
@@ -168,20 +170,29 @@ def alias() -> str | None:
 
 
 def make_tables(using: str, **kwargs: Any) -> None:
-    """Creates the broker's tables after ``migrate``, if ``using`` is the broker's database. In a test database it
-    also empties the queues, because Django sends ``post_migrate`` too when it flushes after a test that commits.
+    """Creates the broker's tables after ``migrate``, if ``using`` is the broker's database. After ``flush``, which
+    sends ``post_migrate`` too, and in a test database, it also empties the queues.
     On Windows it does nothing: the broker creates its tables when it is first used elsewhere."""
     if using != alias() or IS_WINDOWS:
         return
     broker = new_broker(settings().broker)
     try:
         queues = broker.queues()  # the first use makes them
-        if _is_test_database(using):
+        if _is_flushed(using) or _is_test_database(using):
             _empty(broker, queues)
     except BrokerError as error:
         raise CommandError(str(error)) from error
     finally:
         broker.close()
+
+
+def _is_flushed(using: str) -> bool:
+    """Returns whether ``flush`` has sent the signal. Its arguments do not tell, because scripts send it too. The
+    schema of one tenant does not count, because the queues have the jobs of all."""
+    if getattr(connections[using], "schema_name", "public") != "public":
+        return False
+    callers = (frame.f_globals.get("__name__") for frame, _ in walk_stack(sys._getframe()))
+    return "django.core.management.commands.flush" in callers
 
 
 def _is_test_database(using: str) -> bool:
