@@ -48,7 +48,8 @@ To connect an ORM
     Implement ``ApplicationDatabase``, with its ``InboxStore``, ``AsyncBridge`` and ``UncommittedPublish``. A
     ``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that
     for a connection. Each outbox is an ``OutboxSource`` that opens an ``OutboxDatabase``: see ``relayed_sources``.
-    ``check_origin`` holds back what a copied database has inherited.
+    ``check_origin`` holds back what a copied database has inherited. Before a lookup, ``publish_unrelayed`` lets it
+    see what a test has enqueued.
     ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
     ``StatementWatch`` let a time limit cancel a statement.
 To work in batches
@@ -175,6 +176,7 @@ __all__ = [
     "on_buried",
     "option_names",
     "owning_queue",
+    "publish_unrelayed",
     "queue_json_publish",
     "queues_by_code",
     "read_closure",
@@ -274,7 +276,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.unimported import find_unimported
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
-    from postroom.core.relay.sources import OutboxSource, check_origin, relayed_sources
+    from postroom.core.relay.sources import OutboxSource, check_origin, publish_unrelayed, relayed_sources
     from postroom.core.relay.stray_calls import forward_events, unserved_queues
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
     from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
@@ -381,7 +383,7 @@ else:
             ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
-            ".core.relay.sources": ("OutboxSource", "check_origin", "relayed_sources"),
+            ".core.relay.sources": ("OutboxSource", "check_origin", "publish_unrelayed", "relayed_sources"),
             ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "AsyncBridge", "InboxStore", "UncommittedPublish"),

@@ -27,7 +27,7 @@ from postroom.extend import (
 )
 
 from . import database_broker
-from .outbox import without_leftovers, write, writes_real_events
+from .outbox import in_several_transactions, without_leftovers, write, writes_real_events
 
 _IN_TRANSACTION: Final = 2
 """The ``transaction_status`` of psycopg in a transaction that has not failed."""
@@ -67,6 +67,8 @@ def _has_ordinary_connection(connection: Any) -> bool:
     if connection.alias != DEFAULT_DB_ALIAS or connection.vendor != "postgresql":
         return False
     if connection.force_debug_cursor:  # assertNumQueries() counts the queries of atomic().
+        return False
+    if in_several_transactions():
         return False
     has_autocommit = connection.get_autocommit()  # This opens the connection.
     if not has_autocommit and not connection.in_atomic_block:

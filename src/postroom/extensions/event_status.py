@@ -1,5 +1,6 @@
 """``event_status``: where an event is, and what became of it."""
 
+from functools import partial
 from typing import Any, Literal, cast
 
 from msgspec import structs
@@ -14,7 +15,7 @@ from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
 from postroom.base.wire.retries import delayed_phase
 from postroom.base.wire.states import EventState, Outcome, Phase
-from postroom.extend import QueueLike, Route, broker, find_route
+from postroom.extend import QueueLike, Route, broker, current, find_route, publish_unrelayed
 
 from .locate import EventFacts, find_closure, in_outbox, locate
 
@@ -107,9 +108,7 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
 
 async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
     """Returns the status like ``event_status``, from async code."""
-    import asyncio
-
-    return await asyncio.to_thread(_read_status, find_route(queue), event_id)
+    return await current().workers.call_in_thread(partial(_read_status, find_route(queue), event_id))
 
 
 def _read_status(route: Route[Any], event_id: str) -> EventStatus:
@@ -117,6 +116,7 @@ def _read_status(route: Route[Any], event_id: str) -> EventStatus:
     event_id = id_for_job(route.job, event_id)
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
+    publish_unrelayed()
     facts = locate(broker(), queue, event_id)
     if facts.outcome is Outcome.CANCELLED:
         # A replacement with the same id may be in an outbox, or may have reached the broker since it was asked.

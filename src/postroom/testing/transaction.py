@@ -56,13 +56,19 @@ class TestTransaction:
 
     def commit_on_this_thread(self) -> None:
         """Does what ``commit`` does, but ignores the transactions of other threads."""
-        for alias, connection in _in_transaction():
-            if (alias, connection) not in self._connections or connection.needs_rollback:
-                continue
-            # Under pytest, a TestCase begins its transaction after the fixtures.
-            is_of_test_case = connection.atomic_blocks[-1]._from_testcase
-            if is_of_test_case or self._depths[alias] == len(connection.savepoint_ids):
-                self._run_callbacks(alias, connection)
+        # A callback of one database may add others to an earlier one.
+        while due := [
+            (alias, connection) for alias, connection in _in_transaction() if self._is_due(alias, connection)
+        ]:
+            self._run_callbacks(*due[0])
+
+    def _is_due(self, alias: str, connection: Any) -> bool:
+        if (alias, connection) not in self._connections or connection.needs_rollback:
+            return False
+        # Under pytest, a TestCase begins its transaction after the fixtures.
+        is_of_test_case = connection.atomic_blocks[-1]._from_testcase
+        is_outermost = is_of_test_case or self._depths[alias] == len(connection.savepoint_ids)
+        return is_outermost and len(connection.run_on_commit) > self._done[alias]
 
     def _run_callbacks(self, alias: str, connection: Any) -> None:
         callbacks = connection.run_on_commit
@@ -162,7 +168,7 @@ def _register_tracked(
 
 def _publishes(callback: Any) -> bool:
     """Returns whether an on-commit callback is the outbox's, without importing the outbox."""
-    return getattr(getattr(callback, "func", None), "__module__", "") == "postroom.django.outbox"
+    return hasattr(callback, "postroom_events")
 
 
 def _in_transaction() -> list[tuple[str, Any]]:

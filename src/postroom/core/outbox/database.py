@@ -218,7 +218,7 @@ class OutboxDatabase:
 
     def oldest(self, queue: str, limit: int) -> list[OutboxRow]:
         """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
-        ``MAX_WINDOW_BYTES``."""
+        ``MAX_WINDOW_BYTES``. It leaves out those that a living process holds."""
         mark = self.dialect.mark
         # The first query finds the last row of the window. "earlier" is the total size of the rows before a row.
         sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE queue = {mark} ORDER BY id LIMIT {limit}"  # noqa: S608
@@ -233,7 +233,13 @@ class OutboxDatabase:
             f"WHERE queue = {mark} AND id <= {mark} ORDER BY id LIMIT {limit}",
             [queue, last],
         )
-        return [row(columns) for columns in rows]
+        is_alive = cache(self._is_alive)
+
+        def is_held(candidate: OutboxRow) -> bool:
+            is_young = candidate.message.published > time.time() - HEARTBEAT_TIMEOUT
+            return is_young or is_alive(candidate.meta.holder.partition(" ")[0])
+
+        return [candidate for candidate in map(row, rows) if not (candidate.meta.holder and is_held(candidate))]
 
     def rows_after(self, number: int, limit: int) -> list[OutboxRow]:
         """Returns up to ``limit`` rows of all queues whose id is above ``number``, in order."""
@@ -287,6 +293,12 @@ class OutboxDatabase:
         rows = int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._recent_heartbeat_sql()}"))  # noqa: S608
         files = self._heartbeat_files()
         return rows + (files.count() if files else 0)
+
+    def _is_alive(self, relay: str) -> bool:
+        if files := self._heartbeat_files():
+            return files.is_alive(relay)
+        condition = f"name = {self.dialect.mark} AND {self._recent_heartbeat_sql()}"
+        return bool(self.do(f"SELECT 1 FROM {RELAY} WHERE {condition}", [relay]))  # noqa: S608
 
     def _heartbeat_files(self) -> HeartbeatFiles | None:
         """Returns None for a database server, and for a database in memory, which no other process can check."""

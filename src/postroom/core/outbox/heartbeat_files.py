@@ -40,6 +40,10 @@ class HeartbeatFiles:
         with self._translating_errors():
             self._file(relay).unlink(missing_ok=True)
 
+    def is_alive(self, relay: str) -> bool:
+        with self._translating_errors():
+            return self._is_recent(self._file(relay))
+
     def count(self) -> int:
         """Returns how many relays have a recent heartbeat."""
         with self._translating_errors():

@@ -10,6 +10,7 @@ from concurrent.futures import wait
 from contextlib import closing
 from functools import partial
 
+from postroom.base.databases.tables import MissingTables
 from postroom.base.system.threads import in_background
 from postroom.core.outbox.database import HEARTBEAT_INTERVAL
 from postroom.errors import OutboxError
@@ -83,5 +84,8 @@ def _watch(source: OutboxSource, name: str, stopped: Callable[[float], bool]) ->
                 log.info("the outbox of %s is left alone: this database is read-only", source.name)
                 stopped(REPLICA_INTERVAL)
         except OutboxError as error:
+            if isinstance(error, MissingTables) and not source.used:  # No job can wait there.
+                stopped(REPLICA_INTERVAL)
+                continue
             attempts.failed(place, error)
     publisher.pause(SHUTDOWN_TIMEOUT)

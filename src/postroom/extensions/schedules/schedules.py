@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_printed, parse_schedule
@@ -19,6 +20,7 @@ from postroom.extend import (
     assign_queue,
     current,
     joins_at_call,
+    publish_unrelayed,
     queue_json_publish,
     refuse_async,
 )
@@ -170,14 +172,13 @@ class Schedules:
     def get(self, name: str) -> ScheduleInfo | None:
         """Returns the schedule with this name, or None."""
         refuse_on_a_loop("schedules.get", "aget")
+        publish_unrelayed()
         schedule = ScheduleStore().get(_checked(name))
         return None if schedule is None else _info(schedule)
 
     async def aget(self, name: str) -> ScheduleInfo | None:
         """Does what ``get`` does, from async code."""
-        import asyncio
-
-        return await asyncio.to_thread(self.get, name)
+        return await current().workers.call_in_thread(partial(self.get, name))
 
     def preview(self, every: Every, count: int = 5) -> list[datetime]:
         """Returns the next times of ``every`` in UTC, at most 100. It stores nothing and does not block.
@@ -193,9 +194,7 @@ class Schedules:
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None
     ) -> list[ScheduleInfo]:
         """Does what ``list`` does, from async code."""
-        import asyncio
-
-        return await asyncio.to_thread(self.list, prefix, after=after, limit=limit)
+        return await current().workers.call_in_thread(partial(self.list, prefix, after=after, limit=limit))
 
     def list(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> list[ScheduleInfo]:
         """Returns the schedules whose names begin with ``prefix``, ordered by name.
@@ -207,6 +206,7 @@ class Schedules:
         refuse_on_a_loop("schedules.list", "alist")
         if limit is not None and limit < 1:
             raise PostroomError(f"list(limit={limit!r}): give at least 1, or None for all schedules")
+        publish_unrelayed()
         store = ScheduleStore()
         if prefix:
             prefix = _checked(prefix)

@@ -19,6 +19,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.queues.roles import owning_queue, role_of
+from postroom.core.relay.sources import publish_unrelayed
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
@@ -112,6 +113,7 @@ def list_flows(
     if state is not None and state not in STATES.values():
         raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
     states = UNFINISHED_FLOW_STATES if state is None else [state]
+    publish_unrelayed()
     flows = flows_by_state(runtime.broker(), registry.find_queue(queue).name, limit, states)
     return sorted(flows, key=lambda flow: flow.since or 0.0)[:limit]
 

@@ -6,6 +6,7 @@ from postroom.base.policy.report import RunningEventReport
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
+from postroom.core.relay.sources import publish_unrelayed, relayed_sources
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import read_outboxes
@@ -71,7 +72,8 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     names = [queue if isinstance(queue, str) else registry.find_queue(queue).name for queue in queues]
     if not names and not broker().lists_queues:
         current().registry.import_handlers()
-    outboxes = read_outboxes()
+    publish_unrelayed()
+    outboxes = read_outboxes(relayed_sources())
     try:
         states = list_queues(broker(), names, outboxes, flows=True).queues
     except UnknownQueue:

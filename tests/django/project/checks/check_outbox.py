@@ -103,16 +103,6 @@ def test_an_event_waits_for_the_commit_of_another_database(postroom: Room) -> No
     assert emails(postroom) == ["a@x"]
 
 
-def test_the_default_database_counts_before_another(postroom: Room) -> None:
-    with transaction.atomic(), transaction.atomic(using="other"):
-        invite("a@x")
-    assert emails(postroom) == ["a@x"]
-    with transaction.atomic(using="other"):
-        with transaction.atomic():
-            invite("b@x")
-        assert emails(postroom) == ["a@x", "b@x"]
-
-
 def test_each_thread_has_its_own_transaction(postroom: Room) -> None:
     def other_thread() -> None:
         invite("now@x")

@@ -35,6 +35,25 @@ def given(**postroom: Any) -> override_settings:
 # Settings --------------------------------------------------------------------------------------------
 
 
+class OutboxOnlyIn:
+    """A router that allows the project's own tables everywhere."""
+
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+
+    def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+        return app_label != "postroom" or db == self.alias
+
+
+def test_a_database_in_whose_transactions_an_enqueue_would_raise_is_reported() -> None:
+    with override_settings(DATABASE_ROUTERS=[OutboxOnlyIn("default")]):
+        assert "(postroom.W019) A job cannot be enqueued in a transaction on database 'other'" in check()
+    with override_settings(DATABASE_ROUTERS=[OutboxOnlyIn("other")]), pytest.raises(CommandError, match="E007"):
+        check()
+    with override_settings(DATABASE_ROUTERS=[NothingElsewhere()]):
+        assert "postroom." not in check()
+
+
 def test_nothing_is_found_where_nothing_is_wrong() -> None:
     assert "postroom." not in check()
     with given(BROKER="sqlite:///postroom.db"):

@@ -107,7 +107,9 @@ class BesideWhatDjangoHasBegun(PostroomMixin, TestCase):
         with transaction.atomic(), transaction.atomic(using="other"):
             queue_json_publish("invites", {"email": "b@x"})
             transaction.set_rollback(True, using="other")
-        assert self.emails() == ["b@x"]
+        with transaction.atomic(), transaction.atomic(using="other"):
+            queue_json_publish("invites", {"email": "c@x"})
+        assert self.emails() == ["c@x"]
 
     def emails(self) -> list[str]:
         return [invite.email for invite in self.published("invites")]

@@ -14,7 +14,7 @@ from django.http import HttpRequest, HttpResponse
 from django.test import Client, TestCase, TransactionTestCase, override_settings
 from django.urls import path
 
-from postroom import job, queue_json_publish, zulip
+from postroom import job, queue_figures, queue_json_publish, zulip
 from postroom.errors import OutboxError, PostroomError
 from postroom.testing import PostroomMixin
 from postroom.testing.room import Room
@@ -327,6 +327,16 @@ def test_the_transaction_of_a_test_holds_no_result_back(postroom: Room, db: None
         inner = increment.enqueue(1)
     assert (increment.result(inner), increment.result(increment.enqueue(2))) == (2, 3)
     assert async_to_sync(increment.aresult)(increment.enqueue(3)) == 4
+
+
+def test_lookups_in_a_test_see_what_it_has_enqueued(postroom: Room, db: None) -> None:
+    assert increment.status(increment.enqueue(1)).phase == "ready"
+    assert async_to_sync(increment.astatus)(increment.with_options(delay=60).enqueue(2)).phase == "scheduled"
+    assert increment.cancel(increment.enqueue(3)) is True
+    invite("a@x")
+    assert queue_figures("invites")["invites"].ready == 1
+    with transaction.atomic():
+        assert increment.status(increment.enqueue(4)).phase == "unknown"
 
 
 @committing
