@@ -306,6 +306,9 @@ class History:
         """Raises FlowChanged if the new step ``name`` comes in the place of one that has run and is no longer
         called."""
         following = self.following
+        is_last_sleep = following is not None and following.at == self._end and following.step.startswith("sleep")
+        if is_last_sleep and self.still_called is None:
+            raise NeedsLookahead  # The sleep may have been removed, and the step must not run if that is refused.
         if following is None or not following.source or following.state == StepState.CANCELLED:
             return
         if self.upcoming.get(name, 0.0) > following.at:
@@ -383,7 +386,7 @@ class History:
 
 
 class LenientHistory(History):
-    """The history of a lookahead, which refuses nothing. Its arguments may be guesses, so a call also reaches a
+    """The history of a lookahead, which refuses no step. Its arguments may be guesses, so a call also reaches a
     checkpoint of its function that has other arguments."""
 
     def next_step(self, call: StepCall) -> tuple[str, ResultRow | None]:

@@ -35,13 +35,15 @@ _GUESSED: Final = ResultRow("", 0, StepState.DONE, "", b"null", 0.0)
 
 def lookaheads(definition: Definition, attempt: Attempt, journal: Journal) -> Iterator["Lookahead"]:
     """Yields the replays that the caller must run, one after the other. Afterwards the journal's history starts from
-    the top, and knows its ``still_called``."""
+    the top, and knows its ``still_called``. Raises FlowChanged if a sleep would be cut short."""
     history = journal.history.from_the_top()
     unreached = {row.step: row for row in history.unvisited_steps}
     has_answer = False
     for guess in (Guess(is_true=True), Guess(is_true=False), None):
         lookahead = Lookahead(definition, attempt, journal, guess)
         yield lookahead
+        if lookahead.shortened_sleep is not None:
+            history.refuse_shifted(lookahead.shortened_sleep)
         has_answer |= not lookahead.has_raised
         unreached = {row.step: row for row in lookahead.unvisited_steps if row.step in unreached}
         if not unreached or not lookahead.has_guessed:
@@ -63,6 +65,7 @@ class Lookahead(Execution):
         super().__init__(definition, attempt, cast(Journal, _ReadOnlyJournal(journal)))
         self.has_guessed = False
         self.has_raised = False
+        self.shortened_sleep: ResultRow | None = None
         self._guess = guess
         self._new_operations = 0
 
@@ -98,6 +101,8 @@ class Lookahead(Execution):
     def sleep(self, pause: Pause, site: str) -> None:
         name, row = self._history.next_sleep()
         self._count(row)
+        if not isinstance(pause, Guess) and self._would_be_cut_short(name, pause, site):
+            self.shortened_sleep = row
         self._check_cancelled(name, is_over=True)
 
     def _await_running_steps(self, items: ParallelItems, name: str) -> None:

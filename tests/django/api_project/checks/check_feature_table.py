@@ -12,7 +12,8 @@ import pytest
 import time_machine
 from checks.apis import APIS
 from checks.running_shop import NOTE, Form, command, customer_ids, dashboard, database, finished, search
-from shop.work import calls_for, name_of
+from django.utils import timezone, translation
+from shop.work import calls_for, locales, name_of
 
 from testbed.waiting import eventually
 
@@ -32,6 +33,7 @@ TABLE = {
     "erase":        (WORKS, WORKS,  WORKS,    WORKS,              WORKS),
     "time filters": (WORKS, WORKS,  WORKS,    WORKS,              WORKS),
     "advance":      (WORKS, WORKS,  WORKS,    WORKS,              WORKS),
+    "locale":       (WORKS, WORKS,  WORKS,    WORKS,              WORKS),
 }
 # fmt: on
 
@@ -99,6 +101,15 @@ class TestForm:
         assert page.status_code == 200
         assert "/queues/enqueue/" not in page.text
         assert dashboard.get(api.form_url("export")).status_code == 404
+
+
+@cells("locale")
+def test_a_call_keeps_the_language_and_the_time_zone_of_its_enqueue(api, postroom, customer_id):
+    locales.clear()
+    with translation.override("de"), timezone.override("Europe/Berlin"):
+        api.enqueue("confirm", customer_id)
+    postroom.advance(timedelta(hours=2))
+    assert locales == ["de Europe/Berlin"] * 2
 
 
 class TestAdvance:

@@ -5,12 +5,16 @@ import logging
 from enum import StrEnum
 
 from django.conf import settings
+from django.utils import timezone, translation
 
 from postroom import Bury
 
 log = logging.getLogger(__name__)
 
 CALLS = settings.DATA / "calls.jsonl"
+
+locales: list[str] = []
+"""The language and the time zone of each call of ``is_confirmed`` in this process."""
 
 
 class Plan(StrEnum):
@@ -45,6 +49,7 @@ def refund(customer_id: int) -> None:
 def is_confirmed(customer_id: int) -> bool:
     """Returns false at a customer's first call, and true afterwards."""
     _record(customer_id)
+    locales.append(f"{translation.get_language()} {timezone.get_current_timezone_name()}")
     return len(calls_for(customer_id)) > 1
 
 
