@@ -186,7 +186,7 @@ class History:
         chance = self.chance
         is_unique = key in ("latest", "first")
         counted = chance.choice(("tenant", "key" if is_unique and not self.is_shared else "queue"))
-        limit = chance.choice((1, 1, 2) if counted == "key" else (0, 0, 1, 3))
+        limit = chance.choice((1,) if counted == "key" else (0, 0, 1, 3))
         interval = chance.choice((0, self.interval))
         if not limit and not interval and counted == "tenant":
             limit = 2
@@ -201,7 +201,7 @@ class History:
             "order_by": "key" if options.key == "order" else None,
             "priorities": options.key != "order",
             "fair_by": "tenant" if options.is_fair else None,
-            "limit_by": "tenant" if options.counted == "tenant" else None,
+            "limit_by": None if options.counted == "queue" else options.counted,
             "limit": options.limit or None,
             "rate": rate_of(options.interval),
             "total_limit": options.total_limit or None,
