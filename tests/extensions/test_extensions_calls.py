@@ -1,27 +1,28 @@
 """However a job is called, its arguments arrive with the same values and types, or are always refused."""
 
 import enum
-import logging
 import random
 import sys
 from contextlib import suppress
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, is_dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
 from cryptography.fernet import Fernet
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 from pydantic import BaseModel, HttpUrl, SecretStr, field_validator
 
-from postroom import Schedules, Secret, flow, job, notify_flow, queue_json_publish
+from postroom import Schedules, Secret, flow, job, queue_json_publish
 from postroom.base.wire.codec import encode_custom_value
 from postroom.base.wire.message import Message
-from postroom.base.wire.round_trip.changes import warn_once
 from postroom.cli.main import main
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
@@ -101,8 +102,12 @@ def drawn(chance, leaves, depth=2):
 
 def described(value):
     """Returns a value with the type of each of its parts."""
-    if isinstance(value, frozenset):  # A flow gets a subclass with a fixed order.
-        return frozenset(map(described, value))
+    if isinstance(value, set | frozenset):  # A flow gets a subclass with a fixed order.
+        return isinstance(value, set), frozenset(map(described, value))
+    if isinstance(value, datetime):
+        return value.isoformat(), value.tzinfo
+    if isinstance(value, BaseModel) or is_dataclass(value):
+        return type(value), described(vars(value))
     if isinstance(value, dict):
         return {described(key): described(item) for key, item in value.items()}
     return type(value), list(map(described, value)) if isinstance(value, list | tuple) else value
@@ -180,6 +185,7 @@ class Call:
     def step_result(self):
         def giving(name):
             def give():
+                self.runs += 1
                 return self.values[name]
 
             give.__annotations__ = {"return": self.annotations[name]}
@@ -194,6 +200,7 @@ class Call:
 
     def giving(self):
         def give(run=None):
+            self.runs += 1
             return self.values["first"]
 
         give.__annotations__ = {"return": self.annotations["first"]}
@@ -221,16 +228,13 @@ class Call:
         give = flow(self.giving())
         arrived.append({"first": give.result(give.enqueue())})
 
-    def notification(self):
-        waiting = flow("outer")(lambda run: arrived.append({"first": run.wait_for("news")}))
-        notify_flow(waiting, waiting.enqueue(), "news", self.values["first"])
-
     def outcome(self, way):
         """Returns what has arrived, or the words of the refusal."""
         registry = runtime.current().registry
         registry.queues.clear()
         registry.assignments.clear()
         arrived.clear()
+        self.runs = 0
         try:
             getattr(self, way)()
             self.postroom.drain()
@@ -326,10 +330,6 @@ class Weight:
         self.grams *= 1000
 
 
-class Reviewer(BaseModel):
-    by: str
-
-
 class Recipients(BaseModel, str_strip_whitespace=True):
     greeting: str = " Hello "
     users: list[int] = []
@@ -352,72 +352,87 @@ class Reference(BaseModel):
     target: str | Path
 
 
-UNFAITHFUL = {
-    "other class": [(Approved, Reviewer(by="ada")), (Payment, make_dataclass("Row", ["order"])(7))],
-    "tidying": [(Recipients, Recipients()), (Recipients, Recipients(greeting="", users=[7, 15]))],
-    "fresh": [(Stamped, Stamped()), (list[Stamped], [Stamped()] * 50)],
-    "scalar union": [(Reference, Reference(target=Path("a"))), (Filter, Filter(account=str(uuid4()), since=NOW))],
-    "subclass": [(Payment, Declined(7, "no funds")), (Review, Review(verdict=Limited(by="ada", limit=3)))],
-    "union": [(Approved | Rejected, Rejected(by="ada")), (Review, Review(verdict=Rejected(by="ada")))],
-    "validator": [(Price, Price(cents=5)), (Weight, Weight(2))],
+BERLIN = ZoneInfo("Europe/Berlin")
+ZONES = st.sampled_from([None, UTC, BERLIN, ZoneInfo("America/New_York")])
+SCALARS = {
+    int: st.integers(),
+    str: st.text(max_size=3),
+    float: st.floats(allow_nan=False, allow_infinity=False),
+    bytes: st.binary(max_size=3),
+    Decimal: st.decimals(-100, 100, places=2),
+    UUID: st.uuids(),
+    date: st.dates(),
+    timedelta: st.timedeltas(timedelta(days=-9), timedelta(days=9)),
+    datetime: st.datetimes(datetime(2030, 1, 1), datetime(2031, 1, 1), timezones=ZONES)
+    | st.sampled_from(
+        [datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=BERLIN), datetime(2026, 3, 29, 2, 30, tzinfo=BERLIN)]
+    ),
+    Path: st.just(Path("a/b.txt")),
 }
+ARRIVING = [
+    (Recipients, Recipients()),
+    (Recipients, Recipients(greeting="", users=[7, 15])),
+    (Stamped, Stamped()),
+    (Reference, Reference(target=Path("a"))),
+    (Filter, Filter(account=str(UUID(int=1)), since=NOW.astimezone(BERLIN))),
+    (Filter, Filter(account=UUID(int=1), since=NOW.isoformat())),
+]
+ONLY_AS_RESULTS = [
+    (Payment, Declined(7, "no funds")),
+    (Review, Review(verdict=Limited(by="ada", limit=3))),
+    (Approved | Rejected, Rejected(by="ada")),
+]
+NEVER = [(Price, Price(cents=5)), (Weight, Weight(2)), (Any, Payment(7)), (Any, Colour.RED)]
 OF_ARGUMENTS = ["enqueue", "enqueue_many", "job_as_step", "schedule", "parallel_step", "flow_arguments"]
-OF_STEPS = ["step_result", "parallel_result", "result_of_job_as_step", "child_result"]
-OF_RESULTS = ["job_result", "flow_result"]
-VERDICTS = {  # for arguments, for the results of steps, and for other results
-    "other class": ({"warned"}, {"warned"}, {"warned"}),
-    "tidying": ({"warned"}, {"warned"}, {"warned"}),
-    "fresh": ({"warned"}, {"warned"}, {"warned"}),
-    "scalar union": ({"warned"}, {"same"}, {"same"}),
-    "subclass": ({"warned"}, {"same"}, {"same", "warned"}),
-    "union": ({"refused"}, {"same"}, {"same"}),
-    "validator": ({"refused"}, {"refused"}, {"refused"}),
-}
+OF_RESULTS = ["step_result", "parallel_result", "result_of_job_as_step", "child_result", "job_result", "flow_result"]
 
 
-def nested(chance, annotation, value):
-    for _ in range(chance.randrange(3)):
-        key_type, key = chance.choice(KEYS)
-        other_type, other = chance.choice(LEAVES)
-        forms = [
-            (list[annotation], [value, value]),
-            (annotation | None, value),
-            (dict[key_type, annotation], {key: value}),
-            (tuple[other_type, annotation], (other, value)),
-        ]
-        annotation, value = chance.choice(forms)
-    return annotation, value
+@st.composite
+def annotated_values(draw, depth=2):
+    """Draws an annotation, a value of it, and the ways on which that must be refused."""
+    form = draw(st.sampled_from(["scalar", "set", "record", *["list", "dict", "optional", "field"] * bool(depth)]))
+    cls = draw(st.sampled_from(list(SCALARS)))
+    declared = draw(st.sampled_from([cls, Any]))
+    if form == "scalar":
+        return declared, draw(SCALARS[cls]), []
+    if form == "set":
+        return draw(st.sampled_from([set[declared], Any])), draw(st.sets(SCALARS[cls], max_size=6)), []
+    if form == "record":
+        records, refused = draw(
+            st.sampled_from([(ARRIVING, []), (ONLY_AS_RESULTS, OF_ARGUMENTS), (NEVER, OF_ARGUMENTS + OF_RESULTS)])
+        )
+        return *draw(st.sampled_from(records)), refused
+    annotation, value, refused = draw(annotated_values(depth - 1))
+    if form == "optional":
+        return annotation | None, value, refused
+    if form == "field":
+        return (record := make_dataclass("Record", [("field", annotation)])), record(value), refused
+    if form == "dict":
+        key_type, key = draw(st.sampled_from(KEYS[:4]))
+        return dict[key_type if declared is cls else Any, annotation], {key: value}, refused
+    others = draw(st.lists(st.one_of(*SCALARS.values()), max_size=6)) if annotation is Any else [value] * 5
+    return list[annotation], [value, *others], refused
 
 
-def verdict(call, way, caplog):
-    warn_once.cache_clear()
-    caplog.clear()
-    try:
-        outcome = call.outcome(way)
-        if outcome == described(call.values):
-            return "same" if not warnings_in(caplog) else "warned without a reason"
-    except PostroomError as error:
-        outcome = str(error)
-    if isinstance(outcome, str):
-        return "refused" if "would be read as" in outcome or "would change" in outcome else outcome
-    warnings = warnings_in(caplog)
-    return "warned" if warnings and all(" at `$" in warning for warning in warnings) else f"changed: {warnings}"
-
-
-def warnings_in(caplog):
-    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-
-
-@pytest.mark.parametrize("seed", [*range(4), *SLOW_SEEDS])
-@pytest.mark.parametrize("kind", UNFAITHFUL)
-def test_no_value_changes_in_silence_on_any_way(call_of, caplog, kind, seed):
-    call = call_of({"first": nested(random.Random(seed), *UNFAITHFUL[kind][seed % 2])})
-    of_arguments, of_steps, of_results = VERDICTS[kind]
-    expected = {
-        **dict.fromkeys(OF_ARGUMENTS, of_arguments),
-        **dict.fromkeys(OF_STEPS, of_steps),
-        **dict.fromkeys(OF_RESULTS, of_results),
-        "notification": ("warned",),
-    }
-    verdicts = {way: verdict(call, way, caplog) for way in expected}
-    assert {way: found for way, found in verdicts.items() if found not in expected[way]} == {}, call.annotations
+@pytest.mark.medium
+@settings(
+    max_examples=long_runs.size(40, 1500),
+    derandomize=True,
+    database=None,
+    suppress_health_check=list(HealthCheck),
+)
+@given(annotated_values())
+def test_a_value_keeps_its_meaning_or_is_refused_on_every_way(call_of, caplog, drawn_value):
+    annotation, value, refused = drawn_value
+    call = call_of({"first": (annotation, value)})
+    for way in OF_ARGUMENTS + OF_RESULTS:
+        caplog.clear()
+        try:
+            outcome = call.outcome(way)
+        except PostroomError as error:
+            outcome = str(error)
+        if way in refused:
+            assert "would be read as" in outcome or "would change" in outcome, way
+        else:
+            assert (outcome, caplog.text) == (described(call.values), ""), way
+        assert call.runs == (way in OF_RESULTS), way

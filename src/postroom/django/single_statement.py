@@ -13,7 +13,6 @@ from django.db import DEFAULT_DB_ALIAS, Error
 
 from postroom.base.databases.connections import IDLE, ConnectionTarget
 from postroom.base.system.libraries import imported
-from postroom.base.wire.message import Content
 from postroom.errors import OutboxError
 from postroom.extend import (
     Extension,
@@ -42,7 +41,7 @@ def publish_with_row(
         return None
     refuse_async("queue_json_publish", "aqueue_json_publish", None)
     route = find_route(queue)
-    message = message_of(route, Content(route.encode(payload)), options)
+    message = message_of(route, route.content(payload), options)
     operation = QueueOperation.publication(route.name, [message], delay_in_broker(route, [message], options))
     execute = partial(_execute_with_row, table, {**columns, "id": message.id})
     database_broker.follow()

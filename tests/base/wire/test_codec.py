@@ -332,11 +332,11 @@ def test_fields_that_a_subclass_adds_to_a_model_inside_are_not_stored() -> None:
 
     new = NewUser(fullName="Ada", password="secret")
     for payload_type, payload in ((User | None, new), (dict[str, list[User]], {"users": (new,)})):
-        body = Codec(payload_type).encode("q", payload)
+        body = Codec(payload_type, is_read_back=False).encode("q", payload)
         assert b"Ada" in body
         assert b"secret" not in body
     assert b"secret" in Codec(list[User | NewUser]).encode("q", [new])  # the worker gets these
-    assert b"hello" in Codec(list[Open]).encode("q", [Note(text="hello")])
+    assert b"hello" in Codec(list[Open], is_read_back=False).encode("q", [Note(text="hello")])
 
 
 @pytest.mark.parametrize("shape", ["set", "set for a list", "dict for a model", "converted key"])
@@ -357,7 +357,9 @@ def test_fields_that_a_subclass_adds_are_not_stored_in_other_containers(shape: s
         "dict for a model": (list[Team], [{"owner": new}], [Team(owner=user)]),
         "converted key": (dict[str, User], {1: new}, {"1": user}),
     }[shape]
-    body = Codec(payload_type).encode("q", sent)
+    with pytest.raises(WrongPayload, match="NewUser would be read as User"):
+        Codec(payload_type).encode("q", sent)
+    body = Codec(payload_type, is_read_back=False).encode("q", sent)
     assert b"secret" not in body
     assert Codec(payload_type).decode(body) == arriving
 

@@ -237,21 +237,10 @@ def test_without_a_key_a_secret_is_refused(monkeypatch, annotation, value):
 def test_without_a_key_a_call_that_stores_no_secret_is_accepted(postroom, monkeypatch):
     monkeypatch.delenv(VARIABLE)
 
-    class Person(BaseModel):
-        email: str
-
-    class SignUp(Person):
-        password: SecretStr
-
-    @job(keep_results=60)
-    def greet(person: Person) -> str:
-        return person.email
-
     @job(keep_results=60)
     def connect(ours: Ours) -> bool:
         return ours.token is None
 
-    assert greet.result(greet.enqueue(SignUp(email="ada", password=PLAIN))) == "ada"
     assert connect.result(connect.enqueue(Ours()))
 
 

@@ -19,11 +19,11 @@ from django.utils.functional import lazystr
 from django.utils.safestring import SafeString
 from pydantic import AfterValidator, BaseModel, Field, HttpUrl, PlainSerializer, RootModel, SecretStr, create_model
 
-from postroom import Queue, Secret, assign_queue, flow, job
+from postroom import Queue, Secret, assign_queue, flow, job, queue_json_publish
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import recognize, value_type
-from postroom.base.wire.round_trip.changes import warn_once
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -35,7 +35,6 @@ Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
 @pytest.fixture(autouse=True)
 def key(monkeypatch):
     monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", Fernet.generate_key().decode())
-    warn_once.cache_clear()
 
 
 class Size(TextChoices):
@@ -113,13 +112,12 @@ def test_an_ordinary_value_is_accepted(postroom, annotation, value):
         assert echo.result(echo.enqueue(given, number)) is not None
 
 
-def test_a_subclass_among_keywords_warns_once(postroom, caplog):
-    @job(keep_results=60)
-    def book_all(**payments: Payment):
-        return type(payments["first"]).__name__
+def test_a_subclass_among_keywords_is_refused(postroom):
+    @job
+    def book_all(**payments: Payment): ...
 
-    assert [book_all.result(book_all.enqueue(first=Declined(1))) for _ in range(2)] == ["Payment"] * 2
-    assert caplog.text.count("has a Declined, which arrives as a Payment") == 1
+    with pytest.raises(WrongPayload, match=r"Declined would be read as Payment at `\$.first`"):
+        book_all.enqueue(first=Declined(1))
 
 
 def test_encrypting_a_plain_secret_does_not_convert_its_neighbour_twice(postroom):
@@ -193,7 +191,7 @@ def test_an_agents_history_with_an_image_is_an_argument_and_a_result(postroom):
     assert message.parts[0].content[1].data == b"image"
 
 
-def test_an_object_in_an_untyped_field_of_a_result_is_warned_of(postroom, caplog):
+def test_an_object_in_an_untyped_field_of_a_result_is_refused(postroom):
     class Parcel(BaseModel):
         weight: int
 
@@ -204,11 +202,11 @@ def test_an_object_in_an_untyped_field_of_a_result_is_warned_of(postroom, caplog
     def ship() -> Shipment:
         return Shipment(details={"parcel": Parcel(weight=3)})
 
-    assert ship.result(ship.enqueue()).details == {"parcel": {"weight": 3}}
-    assert "has a Parcel, which arrives as a dict" in caplog.text
+    with pytest.raises(PostroomError, match=r"is done, but .* Parcel would be read as dict"):
+        ship.result(ship.enqueue())
 
 
-def test_an_object_in_an_extra_field_of_a_flat_model_is_warned_of(postroom, caplog):
+def test_an_object_in_an_extra_field_of_a_flat_model_is_refused(postroom):
     class Label(BaseModel, extra="allow"):
         text: str
 
@@ -216,8 +214,8 @@ def test_an_object_in_an_extra_field_of_a_flat_model_is_warned_of(postroom, capl
     def print_label() -> Label:
         return Label(text="fragile", payment=Payment(1))
 
-    assert isinstance(print_label.result(print_label.enqueue()).payment, dict)
-    assert "has a Payment, which arrives as a dict" in caplog.text
+    with pytest.raises(PostroomError, match=r"is done, but .* Payment would be read as dict"):
+        print_label.result(print_label.enqueue())
 
 
 def declare_echo(annotation):
@@ -265,7 +263,6 @@ HARMLESS_VALIDATORS = {
     "rotates items": (list[int], lambda items: [*items[1:], items[0]], list(range(100))),
     "rounds": (float, lambda number: number * (1 + 1e-15), 0.3),
     "reads a clock": (int, lambda _: next(ticks), 0),
-    "reads a coarse clock": (int, lambda _: next(ticks) // 4, 0),
 }
 COMPOUNDING_VALIDATORS = {
     "divides": (float, lambda cents: cents / 100, 500),
@@ -276,13 +273,13 @@ COMPOUNDING_VALIDATORS = {
 
 
 @pytest.mark.parametrize("name", HARMLESS_VALIDATORS)
-def test_a_harmless_validator_gets_one_warning_that_names_the_field(postroom, caplog, name):
+def test_a_harmless_validator_does_not_change_a_field_again(postroom, name):
     annotation, validator, value = HARMLESS_VALIDATORS[name]
     model = create_model("Model", field=(Annotated[annotation, AfterValidator(validator)], ...))
     echo = declare_echo(model)
     for _ in range(8):
-        echo.enqueue(model(field=value))
-    assert caplog.text.count("`$.value.field`") == 1
+        sent = model(field=value)
+        assert echo.result(echo.enqueue(sent)) == sent
 
 
 @pytest.mark.parametrize("name", COMPOUNDING_VALIDATORS)
@@ -320,12 +317,12 @@ def test_every_subclass_in_a_steps_long_list_is_recorded(postroom):
     assert replay_step(list[Payment], payments) == payments
 
 
-@pytest.mark.parametrize("annotation", [list[dict], list[dict[str, Any]], list[dict[str, date]], Any])
-def test_the_check_of_rows_makes_no_calls_for_each_row(postroom, annotation):
+@pytest.mark.parametrize(("annotation", "due"), [(list[dict[str, date]], date(2030, 1, 1)), (Any, "2030-01-01")])
+def test_the_check_of_rows_that_need_no_repair_makes_no_calls_for_each_row(postroom, annotation, due):
     echo = declare_echo(annotation)
 
     def count_calls(size):
-        rows, calls = [{"due": date(2030, 1, 1)}] * size, count()
+        rows, calls = [{"due": due}] * size, count()
         sys.setprofile(lambda *_: next(calls))
         try:
             echo.enqueue(rows)
@@ -357,18 +354,8 @@ def test_a_generic_subclass_keeps_its_parameters(postroom, caplog):
     assert "WARNING" not in caplog.text
 
 
-def test_a_subclass_that_a_deploy_has_removed_arrives_as_the_annotated_class(postroom, caplog):
-    class Refunded(Payment):
-        pass
-
-    def remove():
-        Refunded.__qualname__ = "Other"
-
-    assert replay_step(list[Payment], [Refunded(1)], remove) == [Payment(1)]
-    assert caplog.text.count("Refunded at `$[*]`, which cannot be imported") == 1
-
-
-def test_a_removed_class_of_a_union_is_not_read_as_another_one(postroom):
+@pytest.mark.parametrize("annotation", [Rejected, Approved | Rejected])
+def test_a_class_that_a_deploy_has_removed_is_not_read_as_another_one(postroom, annotation):
     class Vetoed(Rejected):
         pass
 
@@ -376,21 +363,11 @@ def test_a_removed_class_of_a_union_is_not_read_as_another_one(postroom):
         Vetoed.__qualname__ = "Other"
 
     with pytest.raises(PostroomError, match="cannot be imported"):
-        replay_step(Approved | Vetoed, Vetoed(by="ada"), remove)
-
-
-def test_a_removed_subclass_arrives_as_its_own_member_of_the_union(postroom):
-    class Vetoed(Rejected):
-        pass
-
-    def remove():
-        Vetoed.__qualname__ = "Other"
-
-    assert replay_step(Approved | Rejected, Vetoed(by="ada"), remove) == Rejected(by="ada")
+        replay_step(annotation, Vetoed(by="ada"), remove)
 
 
 @pytest.mark.medium
-def test_the_date_of_a_sqlmodel_row_never_becomes_text_in_silence(postroom, caplog):
+def test_the_date_of_a_sqlmodel_row_stays_a_date(postroom):
     import sqlmodel
     from sqlalchemy.orm import registry
 
@@ -402,8 +379,8 @@ def test_the_date_of_a_sqlmodel_row_never_becomes_text_in_silence(postroom, capl
 
     invoice = Invoice(id=1, due=date(2030, 1, 1))
     assert replay_step(InvoiceBase, invoice).due == invoice.due
-    declare_echo(Invoice).enqueue(invoice)
-    assert "has a date, which arrives as a str, at `$.value.due`" in caplog.text
+    echo = declare_echo(Invoice)
+    assert echo.result(echo.enqueue(invoice)).due == invoice.due
 
 
 class Completion(BaseModel):
@@ -423,9 +400,63 @@ def test_an_sdks_unvalidated_reply_arrives_but_other_json_is_refused(postroom):
         echo.enqueue([{"wrong": 1}])
 
 
-def test_a_dict_that_its_union_reads_as_a_model_is_warned_of(postroom, caplog):
-    declare_echo(Annotated[Approved | dict, Field(union_mode="left_to_right")]).enqueue({"by": "ada"})
-    assert "has a dict, which arrives as a Approved, at `$.value`" in caplog.text
+def test_a_dict_that_its_union_reads_as_a_model_is_refused(postroom):
+    with pytest.raises(WrongPayload, match="dict would be read as Approved"):
+        declare_echo(Annotated[Approved | dict, Field(union_mode="left_to_right")]).enqueue({"by": "ada"})
+
+
+def test_a_result_is_converted_to_the_class_that_its_function_declares(postroom):
+    assert replay_step(Approved, Rejected(by="ada")) == Approved(by="ada")
+
+
+def test_thousands_of_untyped_rows_keep_their_types_and_a_plain_body(postroom):
+    rows = [
+        {"id": number, "at": REPEATED_HOUR, "price": Decimal(number) if number % 3 else None}
+        for number in range(2000)
+    ]
+    echo = declare_echo(Any)
+    assert repr(echo.result(echo.enqueue(rows))) == repr(rows)
+    assert postroom.published(echo)[0].keys() == {"value"}
+
+
+def test_a_validator_that_reads_a_coarse_clock_is_not_refused(postroom):
+    model = create_model("Model", field=(Annotated[int, AfterValidator(lambda _: next(ticks) // 4)], ...))
+    echo = declare_echo(model)
+    assert len({echo.enqueue(model(field=0)) for _ in range(8)}) == 8
+
+
+def test_thousands_of_times_keep_their_different_zones(postroom):
+    times = [REPEATED_HOUR, REPEATED_HOUR.astimezone(ZoneInfo("Asia/Tokyo"))] * 1000
+    echo = declare_echo(list[datetime])
+    assert repr(echo.result(echo.enqueue(times))) == repr(times)
+
+
+def test_a_queues_payload_keeps_its_annotated_types_and_the_rest_is_json(postroom):
+    class Booking(BaseModel):
+        start: datetime
+        room: UUID | str
+        extra: dict
+
+    bookings, arrived = Queue("bookings", Booking), []
+    assign_queue(bookings)(lambda booking: arrived.append(booking))
+    queue_json_publish(bookings, Booking(start=REPEATED_HOUR, room=str(UUID(int=1)), extra={"fee": Decimal(2)}))
+    postroom.drain()
+    assert repr(arrived) == repr([Booking(start=REPEATED_HOUR, room=str(UUID(int=1)), extra={"fee": "2"})])
+
+
+def test_a_renamed_argument_keeps_its_type_through_an_upgrade(postroom):
+    @job("charge")
+    def old(price, fee): ...
+
+    job_id = old.enqueue(Decimal("1.50"), Decimal(2))
+    current().registry.queues.clear()
+    current().registry.assignments.clear()
+
+    @job("charge", keep_results=60, version=2, upgrade=lambda old, _: {"amount": old["price"], "fee": old["fee"]})
+    def new(amount, fee: str):
+        return [amount, fee]
+
+    assert new.result(job_id) == [Decimal("1.50"), "2"]
 
 
 def test_a_result_that_0_7_has_refused_is_read_unless_it_would_be_wrong():

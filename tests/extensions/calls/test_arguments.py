@@ -1,7 +1,6 @@
 """No argument is dropped in silence, and one codec serves arguments, results and steps."""
 
 import enum
-import re
 import time
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -20,7 +19,7 @@ from hypothesis import strategies as st
 
 from postroom import NeedsNewerCode, flow, job, queue_json_publish, rewind_flow
 from postroom.core.runtime import runtime
-from postroom.errors import PostroomError, WrongPayload
+from postroom.errors import JobFailed, PostroomError, WrongPayload
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -48,12 +47,11 @@ def test_a_call_with_an_unknown_argument_waits_for_newer_code(postroom):
     assert deploy(refund_some).result(event_id) == "500 cents"
 
 
-def test_a_job_runs_with_a_warning_if_the_parameter_was_removed(postroom, caplog):
+def test_a_call_with_a_removed_parameter_becomes_a_dead_letter_after_a_day(postroom):
     event_id = deploy(refund_some).enqueue(7, cents=500)
-    assert deploy(refund_all).result(event_id) == "everything"
-    assert 590 < runtime.current().clock() - time.time() < 900
-    assert f"refund {event_id} runs without the argument 'cents'" in caplog.text
-    assert "version=" not in caplog.text
+    with pytest.raises(JobFailed, match="has no parameter 'cents'"):
+        deploy(refund_all).result(event_id)
+    assert runtime.current().clock() - time.time() > 86_000
 
 
 RENAMING_ADVICE = r"'cents'.* The call lacks 'amount'\. .* the call is older than the code: increase version="
@@ -71,12 +69,6 @@ def test_the_message_after_a_renamed_parameter_names_it_and_the_remedy(postroom,
     deploy(renamed)
     with pytest.raises(NeedsNewerCode, match=RENAMING_ADVICE):
         postroom.drain()
-
-
-def test_the_warning_for_an_old_call_with_a_renamed_parameter_names_it_and_the_remedy(postroom, caplog):
-    event_id = deploy(refund_some).enqueue(7, cents=500)
-    deploy(refund_optional_amount).result(event_id)
-    assert re.search(f"runs without the argument {RENAMING_ADVICE}", caplog.text)
 
 
 def test_the_extra_fields_of_another_publisher_are_ignored_at_once(postroom):

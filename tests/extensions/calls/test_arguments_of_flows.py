@@ -1,6 +1,5 @@
 """``@flow`` takes arguments and options as ``@job`` does."""
 
-import time
 from datetime import date
 
 import pytest
@@ -8,7 +7,7 @@ import pytest
 from postroom import Queue, Run, flow, notify_flow, queue_json_publish
 from postroom.core.publish.messages import content_of_json
 from postroom.core.runtime.runtime import current
-from postroom.errors import DeclarationError, WrongPayload
+from postroom.errors import DeclarationError, JobFailed, WrongPayload
 from tests.extensions.flows.conftest import own_runtime, reset_effects  # noqa: F401
 from tests.extensions.flows.effects import do, effects
 
@@ -71,13 +70,13 @@ def test_a_deploy_adds_a_second_parameter_while_a_flow_waits(postroom):
     assert sell.result(flow_id) == [7, False]
 
 
-@pytest.mark.parametrize(("arguments", "waits"), [((7,), False), ((7, True), True)])
-def test_old_code_gets_a_call_of_new_code(postroom, arguments, waits):
-    flow_id = redeploy(two).enqueue(*arguments)
+def test_old_code_runs_a_call_of_new_code_only_if_it_fits(postroom):
+    fitting, other = redeploy(two).enqueue_many([(7,), (7, True)])
     sell = redeploy(one)
-    notify_flow(sell, flow_id, "go")
-    assert sell.result(flow_id) == [7]
-    assert (current().clock() > time.time() + 590) == waits
+    notify_flow(sell, fitting, "go")
+    assert sell.result(fitting) == [7]
+    with pytest.raises(JobFailed, match="has no parameter 'express'"):
+        sell.result(other)
 
 
 def test_a_flow_passes_its_options_to_its_queue(postroom):

@@ -61,6 +61,10 @@ def connect(*args, **kwargs):
     return do("connect")
 
 
+def connect_account(account: Account):
+    return do("connect")
+
+
 ARGUMENTS = {
     "alone": lambda token: (("acme", token), {}),
     "keyword": lambda token: (("acme",), {"token": token}),
@@ -78,7 +82,7 @@ def test_an_argument_becomes_a_secret(deploy, form, way):
 
     def body(run):
         args, kwargs = ARGUMENTS[form](tokens[-1])
-        return WAYS[way](run, connect, *args, **kwargs)
+        return WAYS[way](run, connect_account if form == "field" else connect, *args, **kwargs)
 
     status = deploy(body, lambda: tokens.append(Secret("teapot")))
     assert (status.state, effects) == ("done", ["connect"])

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from postroom import AsyncRun, Queue, Run, assign_queue, flow, job
-from postroom.base.wire.round_trip.changes import warn_once
+from postroom.extensions.flows.steps import warn_once
 from tests.extensions.flows.effects import effects
 
 FAIR = {"fair_by": "tenant"}

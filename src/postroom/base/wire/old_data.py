@@ -4,7 +4,6 @@ import sys
 from typing import Any, Final
 
 from .codec import BadBody
-from .round_trip.changes import warn_once
 from .round_trip.expected import ExpectedType
 from .values import ValueType
 
@@ -21,5 +20,4 @@ def read_refusal_of_0_7(result_type: ValueType, body: bytes, problem: str) -> An
     value = result_type.decode(body, "")
     if result_type.store(value, sys.maxsize).problem:
         raise BadBody(problem)
-    warn_once(result_type.name, f"is read by its annotation, although {problem.partition(':')[0]}")
     return value

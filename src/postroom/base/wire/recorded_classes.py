@@ -21,7 +21,6 @@ from postroom.base.system.annotations import field_hints, field_types, union_mem
 from postroom.errors import DeclarationError
 
 from .codec import TOO_DEEP, BadBody, name_of, parse, to_json
-from .exact_classes import read_records
 from .old_data import read_refusal_of_0_7
 from .problem_note import ProblemNote
 from .pydantic_types import arguments_type, decoded_by_pydantic
@@ -63,12 +62,12 @@ class _ClassNode(Struct, omit_defaults=True):
     member: str = ""
 
 
-def value_type(annotation: Any, name: str = "a value") -> ValueType:
-    """Returns the type by which a step's result with this annotation is stored. Warnings call it ``name``."""
+def value_type(annotation: Any) -> ValueType:
+    """Returns the type by which a step's result with this annotation is stored."""
     try:
-        return ValueType(annotation, name, records_inner_subclasses=True)
+        return ValueType(annotation)
     except (DeclarationError, TypeError) as error:
-        return RecordedClasses(annotation, str(error), name)
+        return RecordedClasses(annotation, str(error))
 
 
 _type_of_class: Final = lru_cache(1000)(value_type)
@@ -84,18 +83,18 @@ class RecordedClasses(ValueType):
         problem: Why the codec cannot decode it.
     """
 
-    def __init__(self, declared: Any, problem: str, name: str) -> None:
-        super().__init__(Any, name, records_inner_subclasses=True)
+    def __init__(self, declared: Any, problem: str) -> None:
+        super().__init__(Any)
         self.declared = declared
         self.problem = problem
         self._classes = _classes_in(declared)
 
-    def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
-        body, shape = super()._encode(value, max_bytes, subject)
+    def encode_unchecked(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
+        body, shape = super().encode_unchecked(value, max_bytes, subject)
         try:
             if has_stand_in(value, self.declared):
                 value = from_plain_json(self, body)
-                body, shape = super()._encode(value, max_bytes, subject)
+                body, shape = super().encode_unchecked(value, max_bytes, subject)
             node = self._make_node(value, max_bytes)
         except BadBody as error:
             raise WrongReply(f"{subject} does not fit the annotation {self.declared}: {error}") from error
@@ -150,7 +149,7 @@ class RecordedClasses(ValueType):
                 return _ClassNode(cls=cls.__qualname__)
             shapes = {}
             for name, field_type in _types_of_fields(cls).items():
-                _, shape = field_type._encode(getattr(value, name), max_bytes, "the result")
+                _, shape = field_type.encode_unchecked(getattr(value, name), max_bytes, "the result")
                 shapes[name] = shape
             if shapes:
                 return _ClassNode(cls=cls.__qualname__, fields=shapes)
@@ -189,11 +188,6 @@ class RecordedClasses(ValueType):
         for name in types.keys() & data.keys():
             arguments[name] = types[name].decode(to_json(data[name]), node.fields.get(name, ""))
         return cls(**arguments)
-
-
-def records_classes(shape: str) -> bool:
-    """Returns whether a shape has classes that the annotation alone would not bring back."""
-    return f'"{_CLASSES}":' in shape or bool(read_records(shape))
 
 
 def recognize(result_type: ValueType, body: bytes, note: ProblemNote) -> Any:

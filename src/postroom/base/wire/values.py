@@ -1,20 +1,15 @@
 """Converts results, and the arguments of parallel steps, to JSON and back. It uses the codec of jobs' arguments.
 
-An annotation decides the type. Where a step has none, a *shape* is stored beside the JSON, so that every replay sees
-the same values. It records the places of values that JSON would turn into others, such as a ``datetime``, a set or an
-integer key.
+An annotation decides the type. A *shape* beside the JSON records what the annotation does not bring back, so that
+every replay sees the value that was returned. It has the note of ``restoring``, as a job's call does, and the classes
+of ``exact_classes``. For a value without an annotation it begins with ``shape_of``, which release 0.10 reads too.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from functools import cached_property, lru_cache
-from pathlib import Path, PurePath
-from pkgutil import resolve_name
 from types import UnionType
 from typing import Any, Final, Union, get_args, get_origin
-from uuid import UUID
 
 import msgspec
 from msgspec import Struct
@@ -24,25 +19,27 @@ from postroom.base.system.annotations import type_hint, without_metadata
 from postroom.errors import DeclarationError
 
 from . import exact_classes
-from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, check_argument, name_of, refuse_unknown
+from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, name_of, refuse_unknown, undo_changes, with_types
 from .problem_note import with_fingerprint
 from .pydantic_types import arguments_type, decoded_by_pydantic
 from .records import fields_of
 from .reply import WrongReply, check_result, encode_result
-from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
-from .round_trip.comparison import compare, is_builtin
-from .round_trip.compounding import mark_compounding
+from .round_trip.changes import ChangeKind, ValueChange
+from .round_trip.comparison import compare, is_builtin, is_unchanged
 from .round_trip.expected import ExpectedType
+from .round_trip.restoring import read_scalar, scalar_name
 
 MAX_RECORDING_ROUNDS: Final = 10
 """A recorded class may have fields whose classes must be recorded in another round."""
 
 _decode_untyped: Final = Codec[Any](Any).decode
-_SCALARS: Final[dict[str, type]] = {
-    cls.__name__: cls for cls in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
-}
 _PLAIN: Final = (str, int, float, bool, type(None))
-_SAFE_STRING: Final = "django.utils.safestring:SafeString"
+_RECORDED: Final = (ChangeKind.BASE_CLASS, ChangeKind.OTHER_MEMBER, ChangeKind.OTHER_RECORD)
+"""The changes of a result that are undone by recording a class."""
+_TYPES: Final = "types"
+"""The key of a shape that has the note of ``restoring``. Release 0.10 ignores it."""
+_NAMES_IN_SHAPES: Final = {"PurePath": "Path", "bytearray": None, "str": None}
+"""Replaces the names of scalars that release 0.10 does not know."""
 _VAGUE: Final = (Any, object, dict, list, set, frozenset)
 """Annotations that do not say what is inside."""
 _ENVELOPE: Final = b'{"result":'
@@ -118,18 +115,9 @@ class Unfaithful(WrongReply):
 
 
 class ValueType:
-    """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON.
+    """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON."""
 
-    Args:
-        annotation: The type of the values.
-        name: What warnings call the values.
-        records_inner_subclasses: Whether nested records keep their subclasses, as in the result of a step.
-            Otherwise the annotation decides which of their fields the reader gets.
-    """
-
-    def __init__(self, annotation: Any, name: str = "a value", *, records_inner_subclasses: bool = False) -> None:
-        self.name = name
-        self._records_inner_subclasses = records_inner_subclasses
+    def __init__(self, annotation: Any) -> None:
         self.declared = annotation
         self.annotation = annotation
         self._is_vague = is_vague(annotation)
@@ -157,75 +145,73 @@ class ValueType:
 
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
         """Returns the JSON of a value and its shape. Raises WrongReply, which calls the value ``subject``, if
-        ``decode`` would fail or give a wrong result. It warns of other changes."""
-        body, shape = self._encode(value, max_bytes, subject)
+        ``decode`` would fail or give another value."""
+        body, shape = self.encode_unchecked(value, max_bytes, subject)
         try:
-            changes = self._compare(value, body, shape, finds_all_classes=True)
+            body, shape = self._record_classes(value, body, shape, max_bytes)
+            note, changes = self._undo_changes(value, body, shape)
         except BadBody as error:
             raise WrongReply(f"{subject} cannot be read back: {error}") from error
-        if not changes:
-            return body, shape
-        body, shape, changes = self._record_classes(value, body, shape, changes, max_bytes)
-        wrong_part = first_error(mark_compounding(changes, self._codec.reread))
-        if wrong_part is not None:
-            raise Unfaithful(f"in {subject}, {wrong_part.describe_error()}", value, body)
-        warn_of_changes(self.name, changes)
-        return body, shape
+        for change in changes:
+            if change.kind is not ChangeKind.CONVERTED:  # The function's own annotation asks for that class.
+                raise Unfaithful(f"in {subject}, {change.describe_error()}", value, body)
+        return body, _with_note(shape, note)
 
-    def _record_classes(
-        self, value: Any, body: bytes, shape: str, changes: list[ValueChange], max_bytes: int
-    ) -> tuple[bytes, str, list[ValueChange]]:
-        """Returns the JSON and the shape with as many classes as can be recorded, and the changes that remain."""
+    def _record_classes(self, value: Any, body: bytes, shape: str, max_bytes: int) -> tuple[bytes, str]:
+        """Returns the JSON and the shape with as many classes as can be recorded. Raises BadBody."""
+        if self.declared is Any or (not self._by_pydantic and is_builtin(value)):
+            return body, shape  # msgspec has no unions whose members it could confuse.
         tried_paths: set[tuple[str | int, ...]] = set()
-        for round_number in range(MAX_RECORDING_ROUNDS):
-            candidates = [change for change in changes if change.path not in tried_paths]
-            is_first_round = round_number == 0
-            candidates = [
-                change for change in candidates if self._should_record(change, is_first_round=is_first_round)
-            ]
+        changes = compare(value, self._read_back(body, shape), self._expected, finds_all_classes=True)
+        for _ in range(MAX_RECORDING_ROUNDS):
+            candidates = [change for change in changes if change.kind in _RECORDED and change.path not in tried_paths]
             if not candidates:
                 break
             tried_paths.update(change.path for change in candidates)
             try:
-                new_body, new_shape = exact_classes.record(value, body, shape, self._expected, candidates)
+                new_body, new_shape = exact_classes.record(value, body, shape, candidates)
                 check_result(value, new_body, max_bytes)
-                changes = self._compare(value, new_body, new_shape, finds_all_classes=True)
+                changes = compare(value, self._read_back(new_body, new_shape), self._expected, finds_all_classes=True)
             except (BadBody, WrongReply):
                 break
             body, shape = new_body, new_shape
-        return body, shape, changes
-
-    def _should_record(self, change: ValueChange, *, is_first_round: bool) -> bool:
-        if change.kind is ChangeKind.BASE_CLASS:
-            return self._records_inner_subclasses or not change.path
-        if change.kind is ChangeKind.UNVALIDATED:
-            return not is_first_round  # A recorded subclass must not lose what the annotated class would convert.
-        return change.kind in (ChangeKind.OTHER_MEMBER, ChangeKind.OTHER_RECORD)
-
-    def encode_argument(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
-        """Returns the JSON and the shape of an argument. As for the arguments of jobs, no classes are recorded.
-        Raises WrongReply if it would arrive as a wrong value."""
-        body, shape = self._encode(value, max_bytes, "the argument")
-        try:
-            check_argument(self.name, mark_compounding(self._compare(value, body, shape), self._codec.reread))
-        except BadBody as error:
-            raise WrongReply(str(error)) from error
         return body, shape
 
-    def _compare(self, value: Any, body: bytes, shape: str, *, finds_all_classes: bool = False) -> list[ValueChange]:
-        if self.declared is Any or (not self._by_pydantic and is_builtin(value)):
-            return []  # msgspec has no unions whose members it could confuse.
+    def encode_argument(self, value: Any, max_bytes: int) -> tuple[bytes, str, Any]:
+        """Returns the JSON, the shape and the note of an argument. As for the arguments of jobs, no classes are
+        recorded. Raises WrongReply if it would arrive as another value."""
+        body, shape = self.encode_unchecked(value, max_bytes, "the argument")
         try:
-            arriving = self._decode_with_classes(body, shape)
+            note, changes = self._undo_changes(value, body, shape)
+        except BadBody as error:
+            raise WrongReply(str(error)) from error
+        if changes:
+            raise WrongReply(changes[0].describe_error())
+        return body, shape, note
+
+    def _undo_changes(self, value: Any, body: bytes, shape: str) -> tuple[Any, list[ValueChange]]:
+        if type(value) in _PLAIN and not self._by_pydantic:
+            return None, []
+        arriving = self._read_back(body, shape)
+        if is_unchanged(value, arriving):
+            return None, []
+        return undo_changes(value, arriving, body, self._expected, self._codec.reread)
+
+    def _read_back(self, body: bytes, shape: str) -> Any:
+        try:
+            return self._decode_with_classes(body, shape)
         except RecursionError:
             raise BadBody(f"it {TOO_DEEP}") from None
-        return compare(value, arriving, self._expected, finds_all_classes=finds_all_classes)
+
+    def restore(self, value: Any, body: bytes, note: Any) -> Any:
+        """Returns a decoded value with the types in its note. Raises BadBody."""
+        return with_types(value, body, note, self._expected)
 
     @cached_property
     def _expected(self) -> ExpectedType:
         return ExpectedType(self.declared)
 
-    def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
+    def encode_unchecked(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
         """Returns a value's JSON and shape, without comparing the value with what they decode to."""
         shape = None
         try:
@@ -259,21 +245,24 @@ class ValueType:
         """Returns the value for the JSON and the shape that ``encode`` has returned. Raises BadBody if they do not
         fit the annotation."""
         value = self._decode_with_classes(body, shape)
-        if self._has_sets or exact_classes.read_records(shape):
+        note = _note_in(shape)
+        if note:
+            value = self.restore(value, body, note)
+        if self._has_sets or note or exact_classes.read_records(shape):
             return with_sorted_sets(value)
         return value
 
     def _decode_with_classes(self, body: bytes, shape: str) -> Any:
         value = self._decode(body, shape)
         if shape and exact_classes.read_records(shape):
-            return exact_classes.restore(value, body, shape, self._expected, self.name)
+            return exact_classes.restore(value, body, shape, self._expected)
         return value
 
     def _decode(self, body: bytes, shape: str) -> Any:
         if shape:
             try:
                 value = apply_shape(_decode_untyped(body), msgspec.json.decode(shape))
-            except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            except (msgspec.DecodeError, ValueError, LookupError, RecursionError) as error:
                 raise BadBody(str(error)) from error
             if self._is_vague or (isinstance(value, str) and without_metadata(self.annotation) is str):
                 return value
@@ -289,8 +278,10 @@ class UncheckedType(ValueType):
         self.annotated = annotated
 
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
-        body, shape = self._encode(value, max_bytes, subject)
-        if self.annotated is ANY or is_builtin(value):
+        if self.annotated is ANY:
+            return ANY.encode(value, max_bytes, subject)
+        body, shape = self.encode_unchecked(value, max_bytes, subject)
+        if is_builtin(value):
             return body, shape
         try:
             annotated_body, annotated_shape = self.annotated.encode(value, max_bytes, subject)
@@ -301,28 +292,41 @@ class UncheckedType(ValueType):
         records = exact_classes.read_records(annotated_shape)
         if records:
             body = annotated_body
-        return body, exact_classes.with_records(shape, records)
+        return body, _with_note(exact_classes.with_records(shape, records), _note_in(annotated_shape))
 
     def decode(self, body: bytes, shape: str) -> Any:
+        if self.annotated is ANY:
+            return ANY.decode(body, shape)
         data = self._decode(body, shape)
+        if note := _note_in(shape):
+            data = with_sorted_sets(self.restore(data, body, note))
         if exact_classes.read_records(shape):
             return with_attributes(data, self.annotated.decode(body, shape))
-        if self.annotated is ANY:
-            return data
         try:
-            return with_attributes(data, self.annotated.decode(body, ""))
+            return with_attributes(data, self.annotated.decode(body, _with_note("", note)))
         except BadBody:
             return data
+
+
+def _with_note(shape: str, note: Any) -> str:
+    if not note:
+        return shape
+    shape_data = msgspec.json.decode(shape or "{}")
+    is_scalar = isinstance(shape_data, str)
+    return msgspec.json.encode(note if is_scalar else shape_data | {_TYPES: note}).decode()
+
+
+def _note_in(shape: str) -> Any:
+    return msgspec.json.decode(shape).get(_TYPES) if f'"{_TYPES}":' in shape else None
 
 
 def result_type(function: Callable[..., Any]) -> ValueType:
     """Returns the type of a job's kept result. Raises NameError and DeclarationError. The metadata of ``Annotated``
     counts only if the type cannot be read without it, as a union with a discriminator."""
-    name = f"the result of {name_of(function)}"
     try:
-        return ValueType(type_hint(function, "return"), name)
+        return ValueType(type_hint(function, "return"))
     except DeclarationError:
-        return ValueType(type_hint(function, "return", include_extras=True), name)
+        return ValueType(type_hint(function, "return", include_extras=True))
 
 
 def is_vague(annotation: Any) -> bool:
@@ -358,20 +362,14 @@ def shape_of(value: Any) -> Any:
     if isinstance(value, list | tuple):
         item_shapes = _item_shapes(iter(value))
         return {"list": item_shapes} if item_shapes else None
-    if f"{cls.__module__}:{cls.__qualname__}" == _SAFE_STRING:
-        return "SafeString"
-    if isinstance(value, PurePath):
-        return "Path"
     if isinstance(value, int | float):
         return None
     return _scalar_name(value)
 
 
 def _scalar_name(value: Any) -> str | None:
-    for name, cls in _SCALARS.items():
-        if isinstance(value, cls):
-            return name
-    return None
+    name = "int" if isinstance(value, int) else scalar_name(type(value))
+    return _NAMES_IN_SHAPES.get(name or "", name)
 
 
 def _item_shapes(values: Iterator[Any]) -> dict[str, Any]:
@@ -387,12 +385,8 @@ def _item_shapes(values: Iterator[Any]) -> dict[str, Any]:
 def apply_shape(data: Any, shape: Any) -> Any:
     """Returns parsed JSON with the types that its shape records."""
     match shape:
-        case "SafeString":
-            return resolve_name(_SAFE_STRING)(data)
-        case "Path":
-            return Path(data)
         case str(name):
-            return msgspec.convert(data, _SCALARS[name], strict=False)
+            return read_scalar(data, name)
         case {"keys": keys, "values": values}:
             return {
                 apply_shape(key, keys.get(str(position))): apply_shape(value, values.get(str(position)))

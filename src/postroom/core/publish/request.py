@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.threads import ServiceThread, gate, is_service_thread, refuse_on_a_loop
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Content, Header, Message
+from postroom.base.wire.message import Header, Message
 from postroom.base.wire.reply import Reply, decode_reply
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
@@ -140,7 +140,7 @@ def _request(
             f"timeout {timeout!r} for a request of queue {target_queue.name!r}: give seconds, "
             "more than 0, up to a day"
         )
-    message = message_of(route, Content(route.encode(payload)), PublishOptions(headers=headers, urgent=urgent))
+    message = message_of(route, route.content(payload), PublishOptions(headers=headers, urgent=urgent))
     message.headers.pop(h.KEY, None)  # a request does not wait for earlier events of its key
     message.headers[h.DEADLINE] = message.published + timeout
     return target_queue, message

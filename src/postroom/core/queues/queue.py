@@ -29,8 +29,9 @@ from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttl
 from postroom.base.policy.retry_plan import UNLIMITED_ATTEMPTS, RetryPlan
 from postroom.base.system.annotations import mark_coroutine_function, signature
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import BadBody, Codec, parse
-from postroom.base.wire.message import Message
+from postroom.base.wire.call_details import details_header, details_in
+from postroom.base.wire.codec import BadBody, Codec, parse, to_json
+from postroom.base.wire.message import Content, Message
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
@@ -213,6 +214,11 @@ class Route(Generic[P]):
         """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
         return self.check_size(self.codec.encode(self.name, payload))
 
+    def content(self, payload: Any) -> Content:
+        """Does what ``encode`` does, and adds the header for the types that JSON would lose."""
+        body, note = self.codec.encode_noted(self.name, payload, is_call=False)
+        return Content(self.check_size(body), details_header(self.name, {}, 0, note) if note else {})
+
     def check_size(self, body: bytes) -> bytes:
         """Returns an encoded payload, or raises WrongPayload if it exceeds ``max_bytes``."""
         if len(body) > self.queue.max_bytes:
@@ -224,8 +230,14 @@ class Route(Generic[P]):
 
     def decode(self, event: Message) -> P:
         """Returns an event's payload, upgraded if it has an older version. Raises BadBody and NeedsNewerCode."""
-        if not self.is_outdated(event):
-            return self.codec.decode(event.body)
+        is_outdated = self.is_outdated(event)
+        payload = self._upgraded(event) if is_outdated else self.codec.decode(event.body)
+        if h.CALL_DETAILS not in event.headers:
+            return payload
+        body = to_json(payload) if is_outdated else event.body
+        return self.codec.restore(payload, body, details_in(event.headers).types)
+
+    def _upgraded(self, event: Message) -> P:
         assert self.upgrade is not None
         version = _version_of(event)
         data = parse(event.body)

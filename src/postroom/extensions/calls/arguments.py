@@ -16,6 +16,7 @@ from postroom.base.system.annotations import signature as signature_of
 from postroom.base.system.annotations import type_hint, unreadable_annotations
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
+from postroom.base.wire.call_details import details_in
 from postroom.base.wire.codec import union_hint
 from postroom.base.wire.decodable import find_decoding_problem
 from postroom.base.wire.message import Headers, Message
@@ -24,16 +25,12 @@ from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import PublishOptions
 
-from .call_details import details_in
-
 Call = tuple[tuple[Any, ...], Mapping[str, Any]]
 """Positional arguments and keywords."""
 
-UNKNOWN_ARGUMENT_TIMEOUT: Final = 600.0
-"""Seconds after its publish for which a call with an unknown argument waits for newer code."""
-
 SHAPES: Final = "postroom-shapes"
-"""The field in which a flow sends the shapes of a job's arguments. It is no argument itself."""
+"""The field for the types of a job's arguments, if they are too many for a header or a flow sends them. It is no
+argument itself."""
 
 OPEN_IT_YOURSELF: Final = (
     "Only its framework resolves a marker such as Depends(…). Pass a value instead, or open a session or a client "
@@ -41,8 +38,8 @@ OPEN_IT_YOURSELF: Final = (
 )
 
 AFTER_RENAMING: Final = (
-    "If you have renamed a parameter, the call is older than the code: increase version=, and convert such calls "
-    "with upgrade="
+    "If you have removed or renamed a parameter, the call is older than the code: increase version=, and convert "
+    "such calls with upgrade="
 )
 
 _MARKER_MODULES: Final = (
@@ -108,10 +105,9 @@ def fields_in(body: bytes) -> dict[str, msgspec.Raw] | None:
         return None
 
 
-def check_known(name: str, signature: inspect.Signature, event: Message, clock: Callable[[], float]) -> None:
-    """Raises NeedsNewerCode if a recent ``enqueue`` has given an argument that is not in ``signature``, as during
-    a deploy. Later it only warns, because the parameter may have been removed. The event must have the header
-    ``CALL``."""
+def check_known(name: str, signature: inspect.Signature, event: Message) -> None:
+    """Raises NeedsNewerCode if ``enqueue`` has given an argument that is not in ``signature``, as during a deploy.
+    The event must have the header ``CALL``."""
     parameters = signature.parameters
     arguments = fields_in(event.body) or {}
     arguments.pop(SHAPES, None)
@@ -119,19 +115,8 @@ def check_known(name: str, signature: inspect.Signature, event: Message, clock: 
     if not unknown:
         return
     missing = ", ".join(repr(parameter) for parameter in parameters if parameter not in arguments)
-    hint = ""
-    if missing:
-        hint = f". The call lacks {missing:.200}. {AFTER_RENAMING}"
-    if clock() - event.published < UNKNOWN_ARGUMENT_TIMEOUT:
-        raise NeedsNewerCode(
-            f"{name} has no parameter {unknown:.200} here. Ten minutes after its enqueue, the call is tried without "
-            f"it{hint}"
-        )
-    import logging  # --help does without
-
-    log = logging.getLogger("postroom")
-    text = "job %s %s runs without the argument %.200s, for which it has no parameter%s"
-    log.warning(text, name, event.id, unknown, hint)
+    hint = f" The call lacks {missing:.200}." if missing else ""
+    raise NeedsNewerCode(f"{name} has no parameter {unknown:.200} here.{hint} {AFTER_RENAMING}")
 
 
 class Arguments:
@@ -189,13 +174,13 @@ class Arguments:
         """Returns the arguments in a payload by their names."""
         return payload if self.by_name else {}  # The payload of a schedule is a Tick.
 
-    def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
+    def adapted_body(self, event: Message) -> bytes:
         """Returns the body to decode for an event. Raises NeedsNewerCode."""
         if h.CALL in event.headers and not self.takes_any_keyword:
             try:
                 self._validate_names(event.body)
             except (msgspec.DecodeError, ValueError, RecursionError):
-                check_known(self._name, self._signature, event, clock)
+                check_known(self._name, self._signature, event)
         return event.body
 
     @cached_property
@@ -245,10 +230,10 @@ class NamedArguments(Arguments):
 
     kind = "flow"
 
-    def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
+    def adapted_body(self, event: Message) -> bytes:
         first = next(iter(self._signature.parameters))
         if h.CALL in event.headers or first in (fields_in(event.body) or ()):
-            return super().adapted_body(event, clock)
+            return super().adapted_body(event)
         if event.body == b"null" and first not in self._required:
             return b"{}"
         return msgspec.json.encode({first: msgspec.Raw(event.body)})
@@ -293,10 +278,10 @@ class SingleArgument:
     def named(self, payload: Any) -> Mapping[str, Any]:
         return {} if self._parameter is None else {self._parameter: payload}
 
-    def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
+    def adapted_body(self, event: Message) -> bytes:
         if h.CALL not in event.headers:
             return event.body
-        check_known(self._name, self._signature, event, clock)
+        check_known(self._name, self._signature, event)
         fields = fields_in(event.body) or {}
         return bytes(fields.get(self._parameter or "", b"null"))
 

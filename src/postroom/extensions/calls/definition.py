@@ -21,15 +21,19 @@ from msgspec import Struct
 
 from postroom.base.system.annotations import signature
 from postroom.base.wire import headers as h
+from postroom.base.wire.call_details import details_header, details_in
+from postroom.base.wire.codec import parse, to_json
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.errors import WrongPayload
 from postroom.extend import DEFINITION, PublishOptions, Route, current, message_of, messages_of, queues_by_code
 
-from .arguments import Arguments, SingleArgument, are_plain, fields_in
-from .call_details import details_header, details_in
+from .arguments import SHAPES, Arguments, SingleArgument, are_plain, fields_in
 
 if TYPE_CHECKING:
     from .function import DeclaredFunction  # Importing it would slow down --help.
+
+MAX_TYPES_IN_HEADER: Final = 4096
+"""The bytes beyond which the note of a call's types moves from its header to the field ``SHAPES``."""
 
 _ONLY_CALL: Final[Headers] = {h.CALL: True}
 _TICK_FIELDS: Final = ["due"]
@@ -103,19 +107,23 @@ class JobDefinition(Struct, frozen=True, eq=False):
         """Returns the content for arguments that somebody has typed, perhaps in the place of an event with the
         ``original`` headers. For a flow with one parameter, the data is the argument itself if that fits."""
         arguments = self.arguments
+        details = details_in(original or {})
+        headers = details_header(self.route.name, {}, 0, details.types)
         if isinstance(arguments, SingleArgument) and (call := arguments.call_in(data)):
             try:
-                return Content(self.route.encode(data))
+                return Content(self.route.encode(data), headers)
             except WrongPayload:
-                return self.content(*call)
+                return Content(self.content(*call).body, headers)
         if not (isinstance(arguments, Arguments) and arguments.by_name and isinstance(data, dict)):
-            return Content(self.route.encode(data))
+            return Content(self.route.encode(data), headers)
         if self._is_tick(data):
             return self.tick_content()
-        positional = 0
-        if original and h.CALL_DETAILS in original:
-            positional = details_in(original).positional
-        return self.content_of_payload(arguments.payload((), data), positional)
+        payload = self._with_defaults(arguments.payload((), data))
+        body, note = self.route.codec.encode_noted(self.route.name, payload, is_call=True)
+        types_of_defaults = {key: part for key, part in (note or {}).items() if key[1:] not in data}
+        types = types_of_defaults | details.types if isinstance(details.types, dict) else types_of_defaults
+        headers = details_header(self.route.name, payload, details.positional, types or None)
+        return Content(self.route.check_size(body), _ONLY_CALL | headers)
 
     def content_of_stored(self, payload: Any, headers: Headers) -> Content:
         """Returns the content for a payload that a schedule has stored with these headers. It may have arguments
@@ -128,12 +136,14 @@ class JobDefinition(Struct, frozen=True, eq=False):
     def content_of_payload(self, payload: Any, positional: int = 0) -> Content:
         """Returns the content for a payload. The job's decorators get so many ``positional`` arguments."""
         payload = self._with_defaults(payload)
-        body = self.route.encode(payload)
+        body, types = self.route.codec.encode_noted(self.route.name, payload, is_call=True)
+        if types and self.arguments.by_name and len(to_json(types)) > MAX_TYPES_IN_HEADER:
+            body, types = to_json({**(fields_in(body) or {}), SHAPES: types}), SHAPES
         headers = _ONLY_CALL if self.arguments.by_name else {}
         named = self.arguments.named(payload)
-        if positional or not are_plain(named):
-            headers = headers | details_header(named, positional)
-        return Content(body, headers)
+        if positional or types or not are_plain(named):
+            headers = headers | details_header(self.route.name, named, positional, types)
+        return Content(self.route.check_size(body), headers)
 
     def _with_defaults(self, payload: Any) -> Any:
         if self.arguments.defaults and self.route.has_keys and isinstance(payload, dict):
@@ -150,13 +160,35 @@ class JobDefinition(Struct, frozen=True, eq=False):
         if may_be_tick and self._is_tick(fields_in(event.body) or {}):
             body = b"{}" if self.arguments.by_name else event.body
             return route.codec.decode(body)
-        if route.is_outdated(event):
-            payload = route.decode(event)
-        else:
-            payload = route.codec.decode(self.arguments.adapted_body(event, clock))
-        if h.CALL_DETAILS in event.headers:
-            details_in(event.headers).unset_fields(self.arguments.named(payload))
-        return payload
+        is_outdated = route.is_outdated(event)
+        body = event.body if is_outdated else self.arguments.adapted_body(event)
+        payload = route.decode(event) if is_outdated else route.codec.decode(body)
+        if h.CALL_DETAILS not in event.headers:
+            return payload
+        details = details_in(event.headers)
+        details.unset_fields(self.arguments.named(payload))
+        if not details.types:
+            return payload
+        if is_outdated:
+            body = to_json(payload)
+        return route.codec.restore(payload, body, self._adapted_note(details.types, event, body))
+
+    def _adapted_note(self, note: Any, event: Message, body: bytes) -> Any:
+        """Returns the note of an event's types for the ``body`` that this code reads in the place of its own."""
+        if note == SHAPES:
+            note = parse(event.body).get(SHAPES, {})
+        was_by_name = h.CALL in event.headers
+        if body is event.body or (not was_by_name and not self.arguments.by_name):
+            return note
+        old = (fields_in(event.body) or {}) if was_by_name else {"": event.body}
+        notes = note if was_by_name else {".": note}
+        by_json = {bytes(old[name]): notes.get(f".{name}") for name in old}
+        if not self.arguments.by_name:
+            return by_json.get(body)
+        new = fields_in(body) or {}  # A renamed argument is recognized by its JSON.
+        renamed = {bytes(old[name]) for name in old.keys() - new.keys()}
+        added = [name for name in new.keys() - old.keys() if bytes(new[name]) in renamed]
+        return notes | {f".{name}": by_json[bytes(new[name])] for name in added}
 
     def _is_tick(self, fields: Mapping[str, Any]) -> bool:
         return self.is_periodic and list(fields) == _TICK_FIELDS

@@ -28,8 +28,11 @@ class KeywordsCodec(Codec[Any]):
         self._keyword_type = keyword_type
         self._codec_with = lru_cache(MAX_CACHED_CODECS)(self._new_codec)
 
-    def encode(self, queue: str, payload: Any) -> bytes:
-        return self._codec_for(payload).encode(queue, payload)
+    def encode_noted(self, queue: str, payload: Any, *, is_call: bool) -> tuple[bytes, Any]:
+        return self._codec_for(payload).encode_noted(queue, payload, is_call=is_call)
+
+    def restore(self, payload: Any, body: bytes, note: Any) -> Any:
+        return self._codec_for(payload).restore(payload, body, note)
 
     def decode(self, body: bytes) -> Any:
         return self._codec_for(fields_in(body)).decode(body)

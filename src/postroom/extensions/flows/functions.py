@@ -1,7 +1,7 @@
 """Inspects the functions of steps: their identities, and the types of their arguments and results.
 
-Without an annotation, times, decimals, UUIDs, sets and integer keys keep their types, tuples become lists, and
-objects become dicts. A step on a ``Queue`` returns plain JSON, and so does a ``partial`` in ``Run.step``.
+Without an annotation, standard types such as times, decimals and sets arrive as they are, tuples become lists, and
+other objects are refused.
 """
 
 import dis
@@ -27,6 +27,8 @@ from postroom.extend import current, is_own_package
 from postroom.extensions.calls.arguments import SHAPES, fields_in
 
 LAMBDA: Final = "<lambda>"
+_NOTES: Final = "notes"
+"""The key of a parallel call's shape that has the note of each argument. Release 0.10 ignores it."""
 _MISSING: Final = object()
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
@@ -175,7 +177,7 @@ def _parameter_type(function: Callable[..., Any], name: str) -> ValueType:
             return ANY
         if not is_vague(hint):
             hint = type_hint(function, name, include_extras=True)
-        return ValueType(hint, f"the argument {name!r} of step {name_of(function)}")
+        return ValueType(hint)
     except (NameError, DeclarationError) as error:
         if _signature(function).parameters[name].kind in _VARIADIC:
             return ANY
@@ -197,12 +199,11 @@ def result_type(function: Callable[..., Any]) -> ValueType:
 
 @lru_cache(1000)
 def _annotated_result_type(function: Callable[..., Any]) -> ValueType:
-    name = f"the result of {name_of(function)}"
     try:
         hint = type_hint(function, "return", _MISSING)
     except NameError as error:
-        return RecordedClasses(Any, f"the return annotation of {name_of(function)} cannot be read: {error}", name)
-    return ANY if hint is _MISSING else value_type(hint, name)
+        return RecordedClasses(Any, f"the return annotation of {name_of(function)} cannot be read: {error}")
+    return ANY if hint is _MISSING else value_type(hint)
 
 
 @lru_cache(1000)
@@ -228,37 +229,41 @@ def typed(
     if shape is not msgspec.UNSET:
         args, kwargs = apply_shape([args, kwargs], shape)
     bound = function_signature.bind(*args, **kwargs)
-    _convert_arguments(function, bound, _decoded)
+    notes = shape.get(_NOTES, {}) if isinstance(shape, dict) else {}
+
+    def decoded(place: str, parameter_type: ValueType, value: Any) -> Any:
+        if parameter_type is ANY and place not in notes:
+            return value
+        body, value_shape = ANY.encode_unchecked(value, sys.maxsize, "the argument")
+        value = parameter_type.decode(body, value_shape)
+        return parameter_type.restore(value, body, notes[place]) if place in notes else value
+
+    _convert_arguments(function, bound, decoded)
     return bound
 
 
-def _decoded(parameter_type: ValueType, value: Any) -> Any:
-    return parameter_type.decode(*ANY.encode(value, sys.maxsize))
-
-
 def _convert_arguments(
-    function: Callable[..., Any], bound: inspect.BoundArguments, convert: Callable[[ValueType, Any], Any]
+    function: Callable[..., Any], bound: inspect.BoundArguments, convert: Callable[[str, ValueType, Any], Any]
 ) -> None:
-    """Replaces each annotated argument by what ``convert`` returns for its type and its value."""
+    """Replaces each argument by what ``convert`` returns for its place in the call, its type and its value."""
     for name, value in bound.arguments.items():
-        parameter_type = _parameter_type(function, name)
-        if parameter_type is ANY:
-            continue
+        value_type = _parameter_type(function, name)
         kind = bound.signature.parameters[name].kind
         if kind is inspect.Parameter.VAR_POSITIONAL:
-            bound.arguments[name] = tuple(convert(parameter_type, item) for item in value)
+            bound.arguments[name] = tuple(convert(str(index), value_type, item) for index, item in enumerate(value))
         elif kind is inspect.Parameter.VAR_KEYWORD:
-            bound.arguments[name] = {key: convert(parameter_type, item) for key, item in value.items()}
+            bound.arguments[name] = {key: convert(key, value_type, item) for key, item in value.items()}
         else:
-            bound.arguments[name] = convert(parameter_type, value)
+            bound.arguments[name] = convert(name, value_type, value)
 
 
 def with_shapes(job: Callable[..., Any], payload: Mapping[str, Any], body: bytes) -> bytes:
-    """Returns the body of a job's call with the shapes of the arguments whose annotations leave their types open. So
-    they arrive as in any other step."""
+    """Returns the body of a job's call with the shapes of the arguments whose annotations leave their types open. A
+    worker of release 0.10 reads these, and not the call's header."""
     shapes = {name: shape_of(value) for name, value in payload.items() if _is_vague(job, name)}
     shapes = {name: shape for name, shape in shapes.items() if shape is not None}
-    return msgspec.json.encode({**(fields_in(body) or {}), SHAPES: shapes}) if shapes else body
+    fields = fields_in(body) or {}
+    return msgspec.json.encode({**fields, SHAPES: shapes}) if shapes and SHAPES not in fields else body
 
 
 def with_shapes_restored(job: Callable[..., Any], payload: Any, body: bytes) -> Any:
@@ -278,25 +283,29 @@ def _is_vague(function: Callable[..., Any], name: str) -> bool:
     return is_vague(type_hint(function, name))
 
 
-def with_secrets(
+def portable_arguments(
     function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]
-) -> tuple[Sequence[Any], dict[str, Any]]:
-    """Returns the arguments of a parallel step in a form that ``as_json`` accepts, and in which the plain values that
-    the function takes as secrets are encrypted. Raises WrongReply if an argument does not fit its annotation."""
+) -> tuple[list[Any], dict[str, Any]]:
+    """Returns ``[args, kwargs]`` of a parallel step in a form that ``as_json`` accepts, and what to add to their
+    shape. The plain values that the function takes as secrets are encrypted. Raises WrongReply if an argument does
+    not fit its annotation, or would change."""
     try:
         bound = _signature(function).bind(*args, **kwargs)
-        types = [_parameter_type(function, name) for name in bound.arguments]
+        for name in bound.arguments:
+            _parameter_type(function, name)
     except (TypeError, ValueError, DeclarationError):  # The step's handler reports this.
-        return args, kwargs
-    if all(parameter_type is ANY for parameter_type in types):
-        return args, kwargs
-    _convert_arguments(function, bound, _portable)
-    return bound.args, bound.kwargs
+        return [args, kwargs], {}
+    notes = {}
 
+    def portable(place: str, parameter_type: ValueType, value: Any) -> Any:
+        body, shape, note = parameter_type.encode_argument(value, sys.maxsize)
+        if note:
+            notes[place] = note
+        is_kept = parameter_type is ANY or (shape and not parameter_type.has_secrets)
+        return value if is_kept else ANY.decode(body, "")
 
-def _portable(parameter_type: ValueType, value: Any) -> Any:
-    body, shape = parameter_type.encode_argument(value, sys.maxsize)
-    return value if shape and not parameter_type.has_secrets else ANY.decode(body, "")
+    _convert_arguments(function, bound, portable)
+    return [bound.args, bound.kwargs], {_NOTES: notes} if notes else {}
 
 
 def as_json(value: Any) -> Any:

@@ -12,10 +12,6 @@ from postroom.base.wire.codec import to_json
 from postroom.base.wire.flow_queues import QueueRole, signals_queue
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
-from postroom.base.wire.round_trip.changes import warn_once
-from postroom.base.wire.round_trip.comparison import compare
-from postroom.base.wire.round_trip.expected import ANYTHING
-from postroom.base.wire.secret import is_secret_type
 from postroom.base.wire.states import CancelOutcome
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extend import (
@@ -126,10 +122,6 @@ def _notification(
         data = as_json(value)
     except WrongReply as error:
         raise WrongPayload(f"the value of notification {name!r} must be JSON: {error}") from error
-    for change in compare(value, data, ANYTHING):  # Released flows expect plain JSON, so it is not refused.
-        if not is_secret_type(type(change.sent)):
-            subject = f"a notification for flow {find_queue(queue).name!r}"
-            warn_once(subject, change.describe_warning())
     return FlowNotification(flow_id, name, data, notification_id or "")
 
 

@@ -15,7 +15,6 @@ from msgspec import Struct
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.wire import headers as h
-from postroom.base.wire.exact_classes import read_records, with_records
 from postroom.base.wire.message import Message
 from postroom.base.wire.step_key import reported_name, step_key_in
 from postroom.base.wire.steps import StepFailure, StepReport
@@ -249,7 +248,6 @@ def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
     else:  # The handler of another queue returns plain JSON, which gets the attributes of its annotated classes.
         value_type = result_type_of_handler(current().registry.assignments[attempt.queue].target)
         stored = (value_type if isinstance(value_type, UncheckedType) else ANY).store(value, max_bytes)
-        stored = msgspec.structs.replace(stored, shape=with_records("", read_records(stored.shape)))
         store.store_item(key, StepState.DONE, *lost_result.checkpoint_of(stored))
 
 

@@ -8,7 +8,7 @@ process that stores the last item wakes the flow.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import msgspec
@@ -18,7 +18,6 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.base.wire.reply import WrongReply
-from postroom.base.wire.round_trip.changes import warn_once
 from postroom.base.wire.step_key import StepKey, item_id
 from postroom.base.wire.values import ANY, ValueType, in_order, shape_of
 from postroom.errors import DeclarationError, PublishError, WrongPayload
@@ -43,10 +42,10 @@ from .functions import (
     as_json,
     location_of,
     name_of,
+    portable_arguments,
     reference,
     result_type,
     result_type_of_handler,
-    with_secrets,
     with_shapes,
 )
 from .messages import JobCall, ParallelCall
@@ -187,9 +186,10 @@ class ParallelItems(Struct):
         if not isinstance(payload, ParallelCall):
             return payload
         arguments: list[Any] = [payload.args, payload.kwargs]
+        notes: dict[str, Any] = {}
         if (function := functions.get(payload.function)) is not None:
             try:
-                arguments = list(with_secrets(function, payload.args, payload.kwargs))
+                arguments, notes = portable_arguments(function, payload.args, payload.kwargs)
             except WrongReply as error:
                 raise WrongPayload(f"an argument of the step {payload.function} is wrong: {error}") from error
         with suppress(WrongReply, WrongPayload):  # the queue's codec says better what is wrong
@@ -197,7 +197,7 @@ class ParallelItems(Struct):
             max_attempts = self.options.max_attempts or UNSET
             timeout = self.options.timeout or UNSET
             try:
-                shape = shape_of(arguments) or UNSET
+                shape = (shape_of(arguments) or {}) | notes or UNSET
             except RecursionError:
                 raise DeclarationError(f"an argument of the step {payload.function} {TOO_DEEP}") from None
             return ParallelCall(
@@ -225,6 +225,13 @@ def _warn_if_unfair(flow_queue: Queue[Any], step_queue: Queue[Any]) -> None:
         f"delays all other tenants. Pass the tenant to {step_queue.name}, and give it its own fair_by, or limit_by "
         "with a limit",
     )
+
+
+@lru_cache(1000)
+def warn_once(subject: str, finding: str) -> None:
+    import logging  # A late import keeps --help fast.
+
+    logging.getLogger("postroom").warning("%s %s", subject, finding)
 
 
 def _tenant_option(queue: Queue[Any]) -> str | None:

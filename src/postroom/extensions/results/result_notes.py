@@ -1,6 +1,6 @@
 """Writes and reads the note in the column ``source`` of a kept result.
 
-A note has either a *problem*, which says why the result cannot be read, or a *shape*, which records the classes that
+A note has either a *problem*, which says why the result cannot be read, or a *shape*, which records the types that
 are needed to read it. Both begin with ``NOT_KEPT``, so an older release takes a shape for a problem, and never reads
 the result as a wrong class. Release 0.7 recognizes such a result by the name of its class and its fingerprint.
 """
@@ -8,7 +8,6 @@ the result as a wrong class. Release 0.7 recognizes such a result by the name of
 from typing import Any, Final
 
 from postroom.base.wire.problem_note import with_fingerprint
-from postroom.base.wire.recorded_classes import records_classes
 from postroom.base.wire.values import StoredValue
 
 from .states import NOT_KEPT
@@ -20,7 +19,7 @@ def write_note(stored_value: StoredValue, value: Any) -> str:
     """Returns the ``source`` for a result. It is empty if the annotation alone reads the JSON."""
     if stored_value.problem:
         return NOT_KEPT + stored_value.problem
-    if not records_classes(stored_value.shape):
+    if not stored_value.shape:
         return ""
     description = with_fingerprint(type(value).__name__, value)
     return f"{NOT_KEPT}{_HAS_CLASSES}{description}\n{stored_value.shape}"

@@ -9,6 +9,7 @@ from msgspec import Struct, structs
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
+from postroom.base.wire.call_details import details_in
 from postroom.base.wire.codec import BadBody, parse, parse_exactly, to_json
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.secret import MASK
@@ -21,7 +22,6 @@ from postroom.core.queues import registry
 from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError
 from postroom.extensions.calls.arguments import SHAPES, Arguments
-from postroom.extensions.calls.call_details import details_in
 from postroom.extensions.calls.definition import JobDefinition
 from postroom.extensions.results.documents import Documents
 
@@ -175,7 +175,8 @@ def _call_details(original: KeptCall, payload: Any) -> str:
     """Returns the header by which the fields of pydantic's models stay unset, unless they were edited."""
     details = details_in(original.headers)
     definition = registry.find_calls(original.route)
-    assert isinstance(definition, JobDefinition)
+    if not isinstance(definition, JobDefinition):
+        return h.text(original.headers, h.CALL_DETAILS)
     old_values = definition.arguments.named(original.payload)
     new_values = definition.arguments.named(payload)
     unset = {

@@ -1,13 +1,9 @@
-"""The ways in which a value can change on its way. Two of them are errors, and the others get a warning."""
+"""The ways in which a value can change on its way. A change that cannot be undone is refused."""
 
-from collections.abc import Iterable
 from enum import Enum, auto
-from functools import lru_cache
 from typing import Any, Final
 
 from msgspec import Struct
-
-from postroom.base.wire.records import is_record
 
 from .expected import ExpectedType
 
@@ -29,27 +25,25 @@ class ChangeKind(Enum):
     PARSED_INPUT = auto()
     """Plain JSON arrives as a class of its union, although the union also allows it as it is."""
     OTHER_RECORD = auto()
-    """A record of a union arrives as another record of it, which is not its base class. This is an error."""
+    """A record of a union arrives as another record of it, which is not its base class."""
     ORDER = auto()
     """A collection or a text arrives with the same elements in another order."""
     CONTENT = auto()
     """A part arrives with other content, because a validator has run again or JSON is less precise."""
     COMPOUNDING = auto()
-    """A validator converts the part further on every round trip: 500, 50,000, 5,000,000. This is an error."""
+    """A validator converts the part further on every round trip: 500, 50,000, 5,000,000."""
 
 
-_NAME_THE_CLASS: Final = "Name its class in the annotation, or convert it yourself if that is intended"
+_NAME_THE_CLASS: Final = "annotate it with its own class, or convert it yourself"
 _NAME_ONE_MEMBER: Final = "JSON cannot tell these members of the union apart, so annotate only one of them"
 _REMEDIES: Final = {
-    ChangeKind.UNTYPED: "Convert it yourself if that is intended",
-    ChangeKind.UNVALIDATED: (
-        "The class with this field does not convert it back. For a table of SQLModel, pass the row's id, or annotate "
-        "a model without table=True"
-    ),
+    ChangeKind.UNTYPED: _NAME_THE_CLASS,
+    ChangeKind.UNVALIDATED: "its owner does not convert it back, so for a table of SQLModel pass the row's id",
     ChangeKind.CONVERTED: _NAME_THE_CLASS,
     ChangeKind.BASE_CLASS: _NAME_THE_CLASS,
     ChangeKind.OTHER_MEMBER: _NAME_ONE_MEMBER,
     ChangeKind.PARSED_INPUT: _NAME_ONE_MEMBER,
+    ChangeKind.OTHER_RECORD: "give the classes of the union a Literal field or a tag",
 }
 
 
@@ -73,10 +67,6 @@ class ValueChange(Struct, frozen=True):
     arriving: Any
     owner: ValidatedOwner | None = None
 
-    @property
-    def is_error(self) -> bool:
-        return self.kind in (ChangeKind.OTHER_RECORD, ChangeKind.COMPOUNDING)
-
     def describe_error(self) -> str:
         """Returns the problem, its place and its remedy, without the value."""
         if self.kind is ChangeKind.COMPOUNDING:
@@ -84,46 +74,10 @@ class ValueChange(Struct, frozen=True):
                 f"`{self.field}` would change when it is read, because validators and __post_init__ convert it "
                 "again: make them keep a value that they have already converted"
             )
-        return (
-            f"{type(self.sent).__name__} would be read as {type(self.arriving).__name__} at `{self.field}`: give the "
-            "classes of the union a Literal field or a tag"
-        )
-
-    def describe_warning(self) -> str:
-        """Returns the rest of a sentence that begins with the name of the whole value."""
-        sent_class = type(self.sent).__name__
-        arriving_class = type(self.arriving).__name__
         if self.kind in _REMEDIES:
-            return (
-                f"has a {sent_class}, which arrives as a {arriving_class}, at `{self.field}`. {_REMEDIES[self.kind]}"
-            )
-        if self.kind is ChangeKind.ORDER:
-            return f"arrives with another order at `{self.field}`, because a validator or __post_init__ runs again"
+            classes = f"{type(self.sent).__name__} would be read as {type(self.arriving).__name__}"
+            return f"{classes} at `{self.field}`: {_REMEDIES[self.kind]}"
         return (
-            f"arrives with another value at `{self.field}`, because a validator or __post_init__ runs again, or "
-            "because JSON cannot carry all of it. Send the value that should arrive"
+            f"`{self.field}` would change when it is read, because a validator or __post_init__ runs again, or "
+            "because JSON cannot carry all of it: send the value that should arrive"
         )
-
-
-def first_error(changes: Iterable[ValueChange]) -> ValueChange | None:
-    return next((change for change in changes if change.is_error), None)
-
-
-def warn_of_changes(subject: str, changes: Iterable[ValueChange]) -> None:
-    """Warns once about each field that changes. Scalars without an annotation are known to become plain JSON."""
-    replaced_records: set[str] = set()
-    for change in changes:
-        if change.kind is ChangeKind.UNTYPED and not is_record(change.sent):
-            continue
-        if change.kind in _REMEDIES and change.field.startswith(tuple(replaced_records)):
-            continue
-        if change.kind in (ChangeKind.BASE_CLASS, ChangeKind.CONVERTED):
-            replaced_records.add(change.field + ".")
-        warn_once(subject, change.describe_warning())
-
-
-@lru_cache(1000)
-def warn_once(subject: str, finding: str) -> None:
-    import logging  # A late import keeps --help fast.
-
-    logging.getLogger("postroom").warning("%s %s", subject, finding)

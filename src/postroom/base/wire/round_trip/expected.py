@@ -2,7 +2,8 @@
 
 from collections.abc import Iterator, Mapping
 from functools import cached_property, lru_cache
-from typing import Any, Final, Literal, get_args, get_origin
+from types import GenericAlias
+from typing import Any, Final, Literal, TypeVar, get_args, get_origin
 
 from postroom.base.system.annotations import union_members
 from postroom.base.wire.records import field_annotations, field_names, without_parameters
@@ -12,13 +13,14 @@ JSON_TYPES: Final = JSON_SCALARS | {list, dict}
 
 
 class ExpectedType:
-    """The union of the annotations that apply to one place. ``classes`` is empty if they leave the value open."""
+    """The union of the annotations that apply to one place. ``is_open`` says that any value is allowed."""
 
     def __init__(self, *annotations: Any) -> None:
         self.members: list[Any] = []
         for annotation in annotations:
             self.members += union_members(annotation)
         self.classes = frozenset(filter(None, map(_class_of, self.members)))
+        self.is_open = not self.members or any(map(_is_open, self.members))
 
     def member_for(self, value: Any) -> type | None:
         """Returns the most specific of the classes that the value is an instance of."""
@@ -60,6 +62,11 @@ class ExpectedType:
         return ExpectedType(*annotations)
 
     @cached_property
+    def key_list(self) -> "ExpectedType":
+        """A list of the keys of a mapping."""
+        return ExpectedType(*(GenericAlias(list, member) for member in self.keys.members))
+
+    @cached_property
     def reachable_classes(self) -> frozenset[type]:
         """The classes that are named here, or at any depth below."""
         classes: set[type] = set()
@@ -92,6 +99,10 @@ class ExpectedType:
 @lru_cache(1000)
 def expected_fields(record_class: Any) -> dict[str, ExpectedType]:
     return {name: ExpectedType(annotation) for name, annotation in field_annotations(record_class).items()}
+
+
+def _is_open(annotation: Any) -> bool:
+    return annotation is Any or annotation is object or isinstance(annotation, TypeVar)
 
 
 def _class_of(annotation: Any) -> type | None:

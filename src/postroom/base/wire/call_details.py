@@ -7,9 +7,11 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers
-from postroom.base.wire.records import is_pydantic
+from postroom.errors import WrongPayload
+
+from . import headers as h
+from .message import MAX_HEADER_TEXT_BYTES, Headers
+from .records import is_pydantic
 
 MAX_MODEL_DEPTH: Final = 5
 """How many levels of nested models are searched for unset fields."""
@@ -20,6 +22,8 @@ class CallDetails(Struct, frozen=True, omit_defaults=True):
     """How many arguments the job's decorators get by position."""
     unset: dict[str, list[str]] = {}
     """The fields that a pydantic model was not given, by the model's dotted path."""
+    types: Any = None
+    """The note of ``round_trip/restoring.py`` for the payload, if it needs one."""
 
     def unset_fields(self, arguments: Mapping[str, Any]) -> None:
         """Makes the decoded models forget these fields, as ``model_dump(exclude_unset=True)`` expects."""
@@ -30,22 +34,27 @@ class CallDetails(Struct, frozen=True, omit_defaults=True):
 _decode: Final = msgspec.json.Decoder(CallDetails).decode
 
 
-def details_header(arguments: Mapping[str, Any], positional: int) -> Headers:
-    """Returns the header for these arguments, or none if the call needs none."""
+def details_header(queue: str, arguments: Mapping[str, Any], positional: int, types: Any) -> Headers:
+    """Returns the header for these arguments, or none if the call needs none. Raises WrongPayload."""
     unset = {}
     for path, model in _models_in(arguments.items()):
         if names := sorted(type(model).model_fields.keys() - model.model_fields_set):
             unset[path] = names
-    if not positional and not unset:
+    if not (positional or unset or types):
         return {}
-    header = msgspec.json.encode(CallDetails(positional, unset))
+    header = msgspec.json.encode(CallDetails(positional, unset, types))
     if len(header) > MAX_HEADER_TEXT_BYTES:  # Hundreds of fields are unset. They arrive as set.
-        header = msgspec.json.encode(CallDetails(positional))
+        header = msgspec.json.encode(CallDetails(positional, types=types))
+    if len(header) > MAX_HEADER_TEXT_BYTES:
+        raise WrongPayload(
+            f"the payload for queue {queue!r} mixes hundreds of types or time zones that JSON cannot carry: "
+            "convert the values to one type and zone, or pass a reference to the data"
+        )
     return {h.CALL_DETAILS: header.decode()}
 
 
 def details_in(headers: Headers) -> CallDetails:
-    return _decode(h.text(headers, h.CALL_DETAILS))
+    return _decode(h.text(headers, h.CALL_DETAILS) or "{}")
 
 
 def _models_in(values: Iterable[tuple[str, Any]], prefix: str = "") -> Iterator[tuple[str, Any]]:
