@@ -8,8 +8,7 @@ from postroom.base.databases.origin import application_store
 from postroom.base.databases.tables import MissingTables
 from postroom.brokers.base import Broker
 from postroom.core.outbox.database import OutboxDatabase
-from postroom.core.relay.sources import sources
-from postroom.core.runtime.runtime import current
+from postroom.core.relay.sources import relayed_sources
 
 
 def is_anything_held_back(broker: Broker) -> bool:
@@ -29,10 +28,8 @@ def release_held_back(broker: Broker, *, discard: bool) -> dict[str, int]:
 
 
 def _databases() -> Iterator[OutboxDatabase]:
-    """Opens those of the application's databases that can hold work back. A test's database cannot."""
-    if current().test_relay is not None:
-        return
-    for source in sources():
+    """Opens those of the application's databases that can hold work back."""
+    for source in relayed_sources():
         if source.file is None:
             with suppress(MissingTables), closing(source.open()) as database:
                 if database.dialect.vendor == "postgresql" and database.writable():

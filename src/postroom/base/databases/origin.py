@@ -65,7 +65,7 @@ class Store(Struct, frozen=True):
         return f"""DO $origin$
 DECLARE
     wanted bytea := {_bytes(environment or "")};
-    taken_at text := to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US');
+    taken_at text := to_char(statement_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US');
     origin record;
 BEGIN
 PERFORM FROM {self.results} WHERE {present} AND source = current_database() AND wanted IN ('', body);
