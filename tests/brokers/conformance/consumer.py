@@ -31,6 +31,7 @@ class Consumer:
         self.rewinds = 0
         self.reports: list[ConsumerReport] = []  # The answer to a request for reports.
         self.cancelled: list[tuple[str, str, str]] = []
+        self.questions: list[Question] = []
         self.answers: dict[tuple[str, str], bool | HeldEventReport] = {}  # The keys are a queue and an event's id.
         self._paused_queues: list[str] = []
         self._resumed_queues: list[str] = []
@@ -259,6 +260,7 @@ class _Listener:
         with self._recording() as consumer:
             if isinstance(question, ReportQuestion):
                 return consumer.reports
+            consumer.questions.append(question)
             consumer.cancelled.append((question.queue, question.event, question.how))
             return consumer.answers.get((question.queue, question.event))
 

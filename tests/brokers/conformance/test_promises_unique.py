@@ -87,6 +87,41 @@ def test_the_kept_event_gets_the_higher_priority(site, broker, queue):
     assert list(outcomes(consumer, queue, 3)) == [sent[3], sent[1], sent[2]]
 
 
+@pytest.mark.parametrize("delays", [(0.3, 3600), (3600, 0.3), (0, 3600), (3600, 0), (3600, 0.3, 7200)])
+def test_the_latest_of_delayed_events_starts_at_the_earliest_time(site, broker, queue, delays):
+    began = time.time()
+    events = [publish(broker, queue, "a", {h.NOT_BEFORE: began + delay} if delay else {})[0] for delay in delays]
+    consumer = subscribed(site, queue, unique())
+    assert outcomes(consumer, queue, len(events)) == dict(zip(events, [*events[1:], "ran"], strict=True))
+    assert time.time() >= began + min(delays)
+
+
+def test_a_merged_event_shows_the_earliest_time(site, broker, queue):
+    consumer = subscribed(site, queue, unique())
+    (old,) = publish(broker, queue, "a", {h.NOT_BEFORE: time.time() + 3600})
+    await_backlog(consumer, queue, 1)
+    (new,) = publish(broker, queue, "a", {h.NOT_BEFORE: time.time() + 7200})
+    assert outcomes(consumer, queue, 1) == {old: new}
+    found = broker.find(queue, new)
+    assert (found.state, found.due) == (EventState.DELAYED, pytest.approx(3600, abs=60))
+
+
+def test_a_delayed_event_starts_when_the_one_that_it_replaces_comes_back(site, broker, queue):
+    (old,) = publish(broker, queue, "a")
+    consumer = subscribed(site, queue, unique())
+    held = consumer.next(queue, 1)
+    (new,) = publish(broker, queue, "a", {h.NOT_BEFORE: time.time() + 3600})
+    await_backlog(consumer, queue, 1)
+    consumer.give_back(held)
+    assert outcomes(consumer, queue, 2) == {old: new, new: "ran"}
+
+
+def test_a_delayed_event_does_not_hold_up_another_version_of_its_key(site, broker, queue):
+    (old,) = publish(broker, queue, "a", {h.NOT_BEFORE: time.time() + 3600})
+    (new,) = publish(broker, queue, "a", {h.VERSION: 2})
+    assert outcomes(subscribed(site, queue, unique()), queue, 2) == {old: "ran", new: "ran"}
+
+
 @pytest.mark.parametrize("action", ["cancel", "run now"])
 def test_a_delayed_first_event_owns_its_key_until_an_operator_acts(site, broker, queue, action):
     first, second = publish(broker, queue, "aa", {h.NOT_BEFORE: time.time() + 3600})

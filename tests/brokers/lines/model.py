@@ -68,6 +68,7 @@ class Job:
     arrived_at: float = 0.0
     since: float = 0.0  # when the first of the jobs arrived that it has replaced
     place: int = 0  # the order of arriving
+    own_due: float | None = None  # its due time before another job brought it forward
     overtaken_by: "Job | None" = None  # a newer job of its unique key that has started while this one was running
 
     def scope(self, kind):
@@ -150,6 +151,9 @@ class Model:
             if job.overtaken_by:
                 self._replace(job, job.overtaken_by)
             else:
+                for other in self._waiting_with(job):
+                    if self._competes(other) and not other.is_retry:
+                        self._bring_forward(other, job.due)
                 self._join(job)
             if job in self.waiting and self.now < job.due:  # A retry has a time of its own, which ends the debounce.
                 self.quiet_at.pop(job.key, None)
@@ -160,7 +164,25 @@ class Model:
             job.since = job.arrived_at
             if self.options.debounce and self.options.merges(job) and not job.is_retry:
                 self._debounce(job)
+            self._share_time(job)
             self._join(job)
+
+    def _waiting_with(self, job):
+        return [other for other in self.waiting if other.key == job.key and self.options.key == "latest"]
+
+    def _share_time(self, job):
+        """Gives a new job and those that wait with its key the earliest of their times."""
+        if job.is_retry or self.now >= job.expires:
+            return
+        for other in self._waiting_with(job):
+            keeps_backoff = other.is_retry and not other.is_awaited and (job.is_awaited or job.number < other.number)
+            if (other.is_awaited or self.now < other.expires) and not keeps_backoff:
+                self._bring_forward(job, other.due)
+                self._bring_forward(other, job.due)
+
+    def _bring_forward(self, job, due):
+        job.own_due = job.own_due or job.due
+        job.due = min(job.due, due)
 
     def _competes(self, job):
         return self.options.merges(job) and self.now < job.expires
@@ -198,7 +220,7 @@ class Model:
     # What happens to jobs
 
     def enqueue(self, job):
-        if job.due <= self.now or (self.options.key == "first" and self.options.merges(job)):
+        if job.due <= self.now or self.options.merges(job):
             self._arrive(job, self.now)
         else:
             self.delayed.append(job)
@@ -250,6 +272,7 @@ class Model:
     def retry(self, job, delay, options):
         """Schedules a retry. ``options`` are those of the job's worker, which may be from before a deploy."""
         job.due = self.now + delay
+        job.own_due = None
         job.is_retry = True
         if options.waits_in_place(job):
             self.give_back(job)
@@ -303,4 +326,6 @@ class Model:
         for jobs in (self.returned, self.waiting, self.duplicates):
             self.arrived += jobs
             jobs.clear()
+        for job in self.arrived:
+            job.due = job.own_due or job.due
         self.arrived.sort(key=attrgetter("place"))

@@ -165,7 +165,7 @@ def test_all_options_of_the_underlying_functions_are_known():
     assert (
         set(EnqueueOptions.__annotations__) - {"job_id"}
         == set(PublishOptions.__struct_fields__)
-        == options(queue_json_publish)
+        == options(queue_json_publish) | {"replace"}
     )
     of_batches = {"batch_size", "batch_seconds"}
     assert (

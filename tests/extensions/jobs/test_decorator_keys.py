@@ -263,8 +263,8 @@ def test_the_retry_of_an_older_value_does_not_follow_a_newer_one(postroom):
     assert newer[0] in push_price.status(older).error
 
 
-@pytest.mark.parametrize(("keep", "sent"), [("first", [0]), ("latest", [0, 1, 2])])
-def test_delayed_calls_are_merged_only_if_the_first_is_kept(postroom, keep, sent):
+@pytest.mark.parametrize(("keep", "sent"), [("first", 0), ("latest", 2)])
+def test_delayed_calls_are_merged_and_run_at_the_earliest_time(postroom, keep, sent):
     ran = []
 
     @job(unique_by="user", keep=keep)
@@ -275,7 +275,7 @@ def test_delayed_calls_are_merged_only_if_the_first_is_kept(postroom, keep, sent
     ids = [send_digest.with_options(delay=600 * (number + 1)).enqueue(7, number) for number in range(3)]
     assert send_digest.status(ids[0]).state == "delayed"
     postroom.drain()
-    assert ran == [(number, pytest.approx(600 * (number + 1), abs=30)) for number in sent]
+    assert ran == [(sent, pytest.approx(600, abs=30))]
 
 
 def test_a_job_stays_delayed_if_a_deploy_removes_its_unique_key(postroom):

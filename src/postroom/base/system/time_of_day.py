@@ -6,11 +6,22 @@ import time
 from .suite_warning import warn
 
 _earliest = -math.inf
+_last_distinct = 0.0
 
 
 def now() -> float:
     """Returns the seconds since the epoch."""
     return max(time.time(), _earliest)
+
+
+def distinct_now() -> float:
+    """Returns ``now``, but a little later with each call while the clock stands still, as it may in a test."""
+    global _last_distinct
+    moment = now()
+    if moment <= _last_distinct < moment + 1:
+        moment = math.nextafter(_last_distinct, math.inf)
+    _last_distinct = moment
+    return moment
 
 
 def set_earliest(moment: float) -> None:

@@ -55,8 +55,10 @@ TIME_ZONE: Final = "postroom-time-zone"
 """Likewise the time zone: its name, or else its offset."""
 CANCELS: Final = "postroom-cancels"
 """True for a cancellation. The handler does not run, now or later, for an event with this id."""
+SUPERSEDES: Final = "postroom-supersedes"
+"""True if the event takes the place of the unstarted events that were published earlier with its id."""
 REPLACES: Final = "postroom-replaces"
-"""True if the publisher has just cancelled this id. To skip the event as a duplicate then deserves a warning."""
+"""True if the publisher has just cancelled the flow with this id, and expects a new one to start."""
 
 # These headers record what has happened to the event.
 ATTEMPTS: Final = "postroom-attempts"
@@ -268,6 +270,11 @@ def has_expired(headers: Mapping[str, Header], now: float) -> bool:
 def awaits_result(headers: Mapping[str, Header]) -> bool:
     """Returns whether the handler's result is awaited, because the event is a request or a step of a flow."""
     return REPLY_TO in headers or STEP in headers
+
+
+def supersedes(headers: Mapping[str, Header]) -> bool:
+    """Returns whether publishing the event deletes others with its id. Requeuing its dead letter does not."""
+    return SUPERSEDES in headers and GENERATION not in headers
 
 
 def is_continuation(headers: Mapping[str, Header]) -> bool:

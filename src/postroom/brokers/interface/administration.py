@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol
 
+from postroom.base.wire.headers import SUPERSEDES
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
 
@@ -20,6 +21,11 @@ class MoveCallback(Protocol):
 
 def ignore_deleted(events: list[Message]) -> bool:
     return False
+
+
+def overtakes(event: Message, requested_at: float | None) -> bool:
+    """Returns whether a job was rescheduled after a cancellation was requested, which must then leave it alone."""
+    return requested_at is not None and SUPERSEDES in event.headers and event.published > requested_at
 
 
 class Administration(ABC):

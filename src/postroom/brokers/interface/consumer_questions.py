@@ -70,10 +70,12 @@ class ConsumerQuestions(ABC):
         ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(StatusQuestion(queue, event_id), HeldEventReport)
 
-    def cancel_in_hand(self, queue: str, event_id: str, how: CancelMode = CancelMode.ANY) -> CancelOutcome:
+    def cancel_in_hand(
+        self, queue: str, event_id: str, how: CancelMode = CancelMode.ANY, requested_at: float | None = None
+    ) -> CancelOutcome:
         """Asks the consumer that holds an event to cancel it. The outcome is ``UNCONFIRMED`` if no consumer reports
         the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
-        is_cancelled = self._first_answer(CancelQuestion(queue, event_id, how), bool)
+        is_cancelled = self._first_answer(CancelQuestion(queue, event_id, how, requested_at), bool)
         if is_cancelled is None:
             return CancelOutcome.UNCONFIRMED
         return CancelOutcome.CANCELLED if is_cancelled else CancelOutcome.TOO_LATE
@@ -90,6 +92,11 @@ class ConsumerQuestions(ABC):
             # A running event stays in the broker, where it holds its key and its limit.
             return self.cancel_in_hand(queue, event_id, CancelMode.ANY)
         return outcome
+
+    def _cancel_superseded(self, queue: str, event_id: str, published: float) -> None:
+        """Has the consumers drop the unstarted events with this id that were published until the time given."""
+        question = CancelQuestion(queue, event_id, CancelMode.UNSTARTED, published)
+        self.ask(question, ANSWER_TIMEOUT, lambda consumer, answer: False)
 
     def _discard_held_items(self, queue: str, prefix: str) -> None:
         """Asks all consumers to discard a step's unstarted items, and waits until they have answered."""

@@ -37,6 +37,9 @@ class Publishing(ABC):
         """Publishes messages in order, and returns when all are on disk. Creates the queue if it does not exist. They
         are due in ``delay`` seconds. ``timeout`` applies to each ``PUBLISH_WINDOW`` of messages.
 
+        If a message ``supersedes``, only the latest published of the unstarted events with its id is kept, in
+        whatever order concurrent calls arrive.
+
         Stops at the first window that fails. Raises NotPublished, or PublishUnknown if the outcome of any message is
         unknown. The error lists the unpublished messages."""
 

@@ -68,30 +68,33 @@ def _find_wait(lines: Lines, name: str, state: KeyState) -> tuple[KeyWait, float
     return KeyWait.TURN, None
 
 
-def apply_debounce(event: InspectedEvent, read_row: Callable[[str], bytes | None], now: float) -> InspectedEvent:
-    """Returns a ready event as delayed if it waits out its debounce. ``read_row`` reads a row of its lines."""
+def apply_line(event: InspectedEvent, read_row: Callable[[str], bytes | None], now: float) -> InspectedEvent:
+    """Returns a unique event with the time at which its line lets it start: later for a debounce, and earlier if it
+    has replaced an event that was due earlier. ``read_row`` reads a row of its lines."""
     message = event.message
-    if event.state is not EventState.READY or unique_key(message.headers) is None:
+    is_delayed_in_line = event.state is EventState.DELAYED and h.NOT_BEFORE in message.headers
+    if not (event.state is EventState.READY or is_delayed_in_line) or unique_key(message.headers) is None:
         return event
-    seconds = _find_debounce_end(message, read_row) - now
+    seconds = _find_start(message, read_row, now + event.due if is_delayed_in_line else 0.0) - now
     if seconds > 0:
         return InspectedEvent(EventState.DELAYED, message, seconds)
-    return event
+    return InspectedEvent(EventState.READY, message)
 
 
-def _find_debounce_end(message: Message, read_row: Callable[[str], bytes | None]) -> float:
-    """Returns the time at which an event's debounce ends, or 0 if it is not debounced."""
+def _find_start(message: Message, read_row: Callable[[str], bytes | None], due_at: float) -> float:
+    """Returns the time before which an event does not start. ``due_at`` is its own, or 0 if that has passed."""
     head = decode_head(read_row(HEAD))
     if head is None:
-        return 0.0
+        return due_at
     uniqueness = head.rules.uniqueness_of(message.headers)
-    if uniqueness is None or not uniqueness.debounce:
-        return 0.0
+    is_retry = h.GENERATION in message.headers
+    if uniqueness is None or (due_at and is_retry) or not (due_at or uniqueness.debounce):
+        return due_at
     state = read_row(leaf(head.rules.path_of(message.headers)))
     if state is not None:
         line = msgpack.decode(state, type=Line)
         if line.kept is not None and line.kept.published >= message.published:
             return line.deferred_until
-    if h.GENERATION in message.headers:  # A retry is not debounced.
+    if is_retry:  # A retry is not debounced.
         return 0.0
-    return message.published + uniqueness.debounce  # No worker has filed the event yet.
+    return max(due_at, message.published + uniqueness.debounce)  # No worker has filed the event yet.

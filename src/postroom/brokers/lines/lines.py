@@ -178,16 +178,30 @@ class Lines:
     def _file(self, arrival: Arrival, path: LinePath) -> None:
         headers = arrival.headers
         uniqueness = self.rules.uniqueness_of(headers)
+        name = leaf(path)
+        line = self._tree.line(name)
+        earlier = self._unique.find_waiting(path)
+        earlier_due_at = line.deferred_until if line.deferral is Deferral.RETRY else 0.0
         is_kept = True
         if uniqueness is None:
             self._tree.add(path, h.priority(headers), arrival.number)
         else:
             is_kept = self._unique.file(arrival, path, uniqueness)
-        name = leaf(path)
         due_at = self._due_time(headers)
-        if is_kept and due_at > self.now and due_at > self._tree.line(name).deferred_until:
+        is_new = h.GENERATION not in headers and not h.has_expired(headers, self.now)
+        if is_new and earlier is None and line.count > 1 and uniqueness is not None and uniqueness.keep == "latest":
+            due_at = 0.0  # The delay would hold up events that cannot be merged, such as the steps of flows.
+        if is_new and earlier is not None and line.kept is not None and self._shares_time(earlier, line.kept):
+            self._tree.open_by(name, line.kept.number, min(due_at, earlier_due_at))
+        elif is_kept and due_at > max(self.now, line.deferred_until):
             self._tree.await_retry(name, arrival.number, due_at)
         self._tree.offer(name)
+
+    def _shares_time(self, earlier: UniqueWinner, kept: UniqueWinner) -> bool:
+        """Returns whether a line opens at the earlier time of two events. A retry keeps its backoff unless a new
+        event replaces it."""
+        is_replaced = kept.number != earlier.number and kept.key == earlier.key
+        return is_replaced or h.GENERATION not in self._events.headers(earlier.number)
 
     def _due_time(self, headers: Headers) -> float:
         """Returns the time until which a delayed event blocks its line, or 0 if it does not."""
@@ -443,7 +457,9 @@ class Lines:
         name = leaf(event.path)
         priority: int | None = event.priority
         if event.kept is not None:
-            priority = self._unique.take_back(event.kept, event.path)
+            priority = self._unique.take_back(event.kept, event.path, self.now + delay)
+        else:
+            self._unique.bring_forward(event.path, self.now + delay)
         if priority is not None:
             self._tree.fifos(name).put_back(priority, number)
             self._tree.change_count(event.path, 1)

@@ -116,6 +116,12 @@ class LineTree:
         self.line(name).retrying = number
         self.defer(name, Deferral.RETRY, until)
 
+    def open_by(self, name: str, number: int, due_at: float) -> None:
+        """Lets a line wait for the event ``number`` until ``due_at``, and no longer unless it is debounced."""
+        line = self.line(name)
+        if line.deferral is Deferral.RETRY or due_at > max(self.now, line.deferred_until):
+            self.await_retry(name, number, due_at)
+
     def defer(self, name: str, deferral: Deferral, until: float) -> None:
         """Closes a line until the given time. This replaces its earlier deferral."""
         line = self.line(name)

@@ -1,7 +1,8 @@
 """Implements ``unique_by``: a line keeps one event of its key, and moves the others to the line of duplicates.
 
 An event is compared with the kept one, its *rival*, when it arrives, and again whenever it returns from a session, as
-for a retry. So at most one waits, and an older one never starts after the one that has replaced it.
+for a retry. So at most one waits, and an older one never starts after the one that has replaced it. With
+``keep="latest"``, the event that is kept starts at the earliest of their due times.
 """
 
 from collections.abc import Sequence
@@ -71,6 +72,13 @@ class UniqueKeys:
             self._tree.defer(leaf(path), Deferral.DEBOUNCE, debounce_end)
         return is_kept
 
+    def find_waiting(self, path: LinePath) -> UniqueWinner | None:
+        """Returns the event that a line keeps, if it can still run and a later one may replace it."""
+        kept = self._tree.line(leaf(path)).kept
+        if kept is None or kept.keep != "latest" or not self._events.exists(kept.number):
+            return None
+        return None if self._events.has_expired(kept.number, self._tree.now) else kept
+
     def start(self, number: int, path: LinePath) -> UniqueWinner | None:
         """Records that an event leaves its line to run. Returns the line's record of it, if it was the kept one."""
         line = self._tree.line(leaf(path))
@@ -83,9 +91,9 @@ class UniqueKeys:
             line.started = event
         return event
 
-    def take_back(self, event: UniqueWinner, path: LinePath) -> int | None:
-        """Compares an event that returns from a session with those that have come since. Returns the priority at
-        which it waits again, or None if it has been replaced."""
+    def take_back(self, event: UniqueWinner, path: LinePath, due_at: float) -> int | None:
+        """Compares an event that returns from a session, and is due at ``due_at``, with those that have come since.
+        Returns the priority at which it waits again, or None if it has been replaced."""
         line = self._tree.line(leaf(path))
         if line.kept is not None and line.kept.number == event.number:
             return line.kept.priority
@@ -99,6 +107,7 @@ class UniqueKeys:
         rival = self._find_rival(event, path)
         if rival is not None and self._prevails(rival, event):
             self._merge_into(rival, event, path)
+            self.bring_forward(path, due_at)
             return None
         if rival is not None:
             event.priority = max(event.priority, rival.priority)
@@ -107,6 +116,14 @@ class UniqueKeys:
         if rival is not None or line.kept is None:
             line.kept = event
         return event.priority
+
+    def bring_forward(self, path: LinePath, due_at: float) -> None:
+        """Lets a delayed event start at ``due_at`` if that is earlier, unless it awaits a retry."""
+        line = self._tree.line(leaf(path))
+        if line.deferral is Deferral.RETRY and line.kept is not None and line.kept.keep == "latest":
+            self._events.load([line.kept.number])
+            if h.GENERATION not in self._events.headers(line.kept.number):
+                self._tree.open_by(leaf(path), line.kept.number, min(due_at, line.deferred_until))
 
     def _find_rival(self, event: UniqueWinner, path: LinePath) -> UniqueWinner | None:
         """Returns the event that the line keeps for the same key. Forgets one that has been cancelled."""

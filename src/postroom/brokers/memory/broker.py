@@ -29,7 +29,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, found_ready
-from postroom.brokers.lines.backlog import apply_debounce
+from postroom.brokers.lines.backlog import apply_line
 from postroom.brokers.pending_requests import PendingRequests
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Question
@@ -115,7 +115,25 @@ class MemoryBroker(Broker):
             self.controls.change(decode_controls(messages))
         else:
             self.put(queue, map(self._convert_deadline, messages), delay)
+        for message in messages:
+            if h.supersedes(message.headers):
+                self._keep_latest(queue, message.id)
         self.on_publish(queue, messages)
+
+    def _keep_latest(self, queue: str, event_id: str) -> None:
+        """Deletes the unstarted events with this id, except the one that was published last."""
+        with self.lock:
+            held = self._held_events(queue)
+            events = (*held, *self.queue(queue).ready, *self.queue(queue).delayed)
+            latest = max((event.message.published for event in events if event.message.id == event_id), default=0.0)
+
+            def is_superseded(message: Message) -> bool:
+                return message.id == event_id and message.published < latest
+
+            self._delete_waiting(queue, is_superseded, ignore_deleted)
+        for event in held:
+            if is_superseded(event.message):
+                self._cancel_superseded(queue, event_id, event.message.published)
 
     def _convert_deadline(self, message: Message) -> Message:
         """Converts a new event's deadline from the publisher's clock to the broker's, which runs ahead in tests."""
@@ -262,7 +280,7 @@ class MemoryBroker(Broker):
         delay = event.ready_at - self.clock()
         if delay > 0:
             return InspectedEvent(EventState.DELAYED, message, delay)
-        return apply_debounce(found_ready(message, self.clock()), queue.lines.state, self.clock())
+        return apply_line(found_ready(message, self.clock()), queue.lines.state, self.clock())
 
     def cancel(
         self,

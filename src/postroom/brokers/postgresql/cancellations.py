@@ -1,48 +1,87 @@
-"""Cancels an event inside the application's transaction.
+"""Cancels an event inside the application's transaction, and deletes the events that a new one supersedes.
 
 Deleting the event at once would lock its row until the commit, and a consumer that has to settle or promote the event
 would wait for that long. So the transaction only inserts a row into ``cancellations``. A deferred trigger deletes the
 event, and that row, during the commit. The table never has a committed row, and no process has to see the commit.
+
+Two open transactions do not see each other's new events. So the triggers of one queue take turns, and the later
+commit sees both.
 """
 
 from typing import Final
 
 from .by_id import with_id
+from .lanes import SUFFIXES
+
+SUPERSEDE: Final = "INSERT INTO postroom.cancellations (published, lane, id, how) VALUES (0, {}, {}, 'supersede')"
+"""Keeps only the latest event with an id at the commit. Format it with the placeholders for the queue and the id."""
+
+_SUFFIXES: Final = ",".join(f"#{suffix}" for suffix in SUFFIXES)
+_EVENTS_WITH_ID: Final = f"{with_id('events', 'NEW.id')} e WHERE lane = ANY (lanes)"
+_DELAYED_WITH_ID: Final = "postroom.delayed WHERE lane = ANY (lanes) AND id = NEW.id"
 
 # The function is stored in the database: a change needs a new step in ``schema.UPGRADES``.
 #
 # An event keeps its lane, id and ``published`` when it moves between ``delayed`` and ``events``. A later event with
 # the same id has another ``published``, and stays. A consumer may have claimed the event, so all consumers of its
-# queue are told to drop it. They only know ids, so they are not told if the transaction has published the id again.
+# queue are told to drop it. If a later event has the id, the question ends with the time that tells them apart.
 FUNCTION: Final = f"""
-CREATE OR REPLACE FUNCTION postroom.cancel() RETURNS trigger LANGUAGE plpgsql SET enable_seqscan = off AS $function$
+CREATE OR REPLACE FUNCTION postroom.cancel() RETURNS trigger LANGUAGE plpgsql
+SET enable_seqscan = off SET extra_float_digits = 1 AS $function$
+DECLARE
+    queue_name text := split_part(NEW.lane, '#', 1);
+    lanes text[];
+    latest float8;
+    prefetched float8;
 BEGIN
     DELETE FROM postroom.cancellations WHERE seq = NEW.seq;
-    DELETE FROM postroom.delayed WHERE lane = NEW.lane AND id = NEW.id AND published = NEW.published;
-    IF FOUND THEN
-        RETURN NULL;
-    END IF;
-    DELETE FROM postroom.events WHERE lane = NEW.lane AND seq = NEW.event AND id = NEW.id;
-    IF NOT FOUND THEN
-        DELETE FROM postroom.events WHERE lane = NEW.lane AND seq = ANY (ARRAY(
-            SELECT seq FROM {with_id("events", "NEW.id")} e
-            WHERE lane = NEW.lane AND published = NEW.published));
-    END IF;
-    IF NOT FOUND THEN
-        DELETE FROM postroom.delayed WHERE lane = NEW.lane AND id = NEW.id AND published = NEW.published;
-    ELSIF NOT EXISTS (
-        SELECT FROM postroom.events WHERE lane = NEW.lane AND xid = pg_current_xact_id() AND xid > '0' AND id = NEW.id
-    ) THEN
-        INSERT INTO postroom.questions (session, expires, asker, queue, event, how)
-        SELECT session, extract(epoch FROM clock_timestamp()) + 60, '', split_part(NEW.lane, '#', 1), NEW.id, NEW.how
-        FROM (
-            SELECT session FROM postroom.subscriptions
-            WHERE queue IN (split_part(NEW.lane, '#', 1), split_part(NEW.lane, '#', 1) || '#lines')
-            UNION SELECT holder FROM postroom.claims WHERE lane = NEW.lane AND holder IS NOT NULL
-        ) consumers;
-        IF FOUND THEN
-            PERFORM pg_notify(TG_TABLE_SCHEMA, '');
+    PERFORM pg_advisory_xact_lock(CAST(CAST(
+        'x' || encode(sha256(convert_to(TG_TABLE_SCHEMA || ' cancel ' || queue_name, 'UTF8')), 'hex')
+    AS bit(64)) AS bigint));
+    IF NEW.how = 'supersede' THEN
+        lanes := queue_name || ARRAY(SELECT queue_name || unnest(string_to_array('{_SUFFIXES}', ',')));
+        SELECT max(published) INTO latest FROM (
+            SELECT published FROM {_EVENTS_WITH_ID} UNION ALL SELECT published FROM {_DELAYED_WITH_ID}) same_id;
+        DELETE FROM {_DELAYED_WITH_ID} AND published < latest;
+        WITH deleted AS (
+            DELETE FROM postroom.events WHERE (lane, seq) IN (
+                SELECT lane, seq FROM {_EVENTS_WITH_ID} AND published < latest)
+            RETURNING published)
+        SELECT max(published) INTO prefetched FROM deleted;
+        DELETE FROM {_DELAYED_WITH_ID} AND published < latest;
+        IF prefetched IS NULL THEN
+            RETURN NULL;
         END IF;
+        NEW.how := 'unstarted ' || prefetched;
+    ELSE
+        DELETE FROM postroom.delayed WHERE lane = NEW.lane AND id = NEW.id AND published = NEW.published;
+        IF FOUND THEN
+            RETURN NULL;
+        END IF;
+        DELETE FROM postroom.events WHERE lane = NEW.lane AND seq = NEW.event AND id = NEW.id;
+        IF NOT FOUND THEN
+            DELETE FROM postroom.events WHERE lane = NEW.lane AND seq = ANY (ARRAY(
+                SELECT seq FROM {with_id("events", "NEW.id")} e
+                WHERE lane = NEW.lane AND published = NEW.published));
+        END IF;
+        IF NOT FOUND THEN
+            DELETE FROM postroom.delayed WHERE lane = NEW.lane AND id = NEW.id AND published = NEW.published;
+            RETURN NULL;
+        END IF;
+        IF EXISTS (
+            SELECT FROM {with_id("events", "NEW.id")} e WHERE lane = NEW.lane AND published > NEW.published
+        ) THEN
+            NEW.how := NEW.how || ' ' || NEW.published;
+        END IF;
+    END IF;
+    INSERT INTO postroom.questions (session, expires, asker, queue, event, how)
+    SELECT session, extract(epoch FROM clock_timestamp()) + 60, '', queue_name, NEW.id, NEW.how
+    FROM (
+        SELECT session FROM postroom.subscriptions WHERE queue IN (queue_name, queue_name || '#lines')
+        UNION SELECT holder FROM postroom.claims WHERE lane = NEW.lane AND holder IS NOT NULL
+    ) consumers;
+    IF FOUND THEN
+        PERFORM pg_notify(TG_TABLE_SCHEMA, '');
     END IF;
     RETURN NULL;
 END

@@ -10,12 +10,14 @@ import psycopg
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import ServiceThread, gate, sleep
+from postroom.base.wire.headers import supersedes
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, PublishCall, TablePublisher, take
 from postroom.errors import BrokerError, PostroomError
 
 from . import arrays, faults
+from .cancellations import SUPERSEDE
 from .connection import PostgreSQLConnection, Server
 from .lanes import lane_of, notification
 from .link import Link
@@ -208,7 +210,11 @@ class PostgreSQLPublisher(TablePublisher):
 
 
 def _inserts(calls: list[PublishCall]) -> Iterator[Statement]:
-    """Yields the statements that insert the messages of these calls, one for each table."""
+    """Yields the statements that insert the messages of these calls, one for each table, and those that delete the
+    events that they supersede."""
+    superseded = [(call.queue, event.id) for call in calls for event in call.messages if supersedes(event.headers)]
+    for queue, event_id in sorted(superseded):  # The commit locks the queues in this order.
+        yield SUPERSEDE.format("$1", "$2"), (queue, arrays.text(event_id))
     if len(calls) == 1 and len(calls[0].messages) == 1 and _statement(calls[0]) is _EVENTS:
         (message,) = calls[0].messages
         lane = lane_of(calls[0].queue, message.headers)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module witho
     from .connection import PostgreSQLConnection
 
 
-VERSION: Final = 6
+VERSION: Final = 7
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with upgraded tables, because upgrades only add to the schema. An incompatible upgrade
@@ -231,6 +231,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS postroom.lines (
         'CREATE TABLE IF NOT EXISTS postroom.held_queues (queue text COLLATE "C" PRIMARY KEY, until float8 NOT NULL)',
     ),
     5: control_statements.CREATE,
+    6: (cancellations.FUNCTION,),
 }
 """The statements that upgrade each version to the next. They also run in a new schema. Prefer new tables to new
 columns, because ALTER TABLE waits for all transactions that use the table. Write ``IF NOT EXISTS``: if all tables are

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import socket
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
@@ -14,18 +15,19 @@ from msgspec import structs
 from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.system import time_of_day
 from postroom.base.url import masked
+from postroom.base.wire.headers import supersedes
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import CANCELLED, Entry, PageCallback, StreamReader
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
+from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted, overtakes
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
 from postroom.brokers.questions import AnswerCallback, CancelMode, Question, ReportQuestion
 from postroom.brokers.reported_events import all_reported_unfinished, reported_unfinished
 from postroom.brokers.session import Listener, Session
-from postroom.errors import BrokerError, PublishError
+from postroom.errors import BrokerError, PublishError, PublishUnknown, Unsupported
 
 from . import (
     absences,
@@ -126,6 +128,20 @@ class RabbitMQBroker(Broker):
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
         self._publisher.publish(queue, messages, delay, timeout)
+        if superseding := [message for message in messages if supersedes(message.headers)]:
+            self._delete_superseded(queue, superseding)
+
+    def _delete_superseded(self, queue: str, messages: Sequence[Message]) -> None:
+        """Deletes the other events with the ids of these. They are published first, so that a failure loses none."""
+        try:
+            for message in messages:
+                self._delete_on_arrival(queue, message.id, math.nextafter(message.published, 0))
+                self._request(delayed_events.keep_latest, self._reader, queue, message)
+        except BrokerError as error:
+            text = f"{queue} {messages[0].id} is enqueued, but the job that it replaces may run too: {error}"
+            if isinstance(error, Unsupported):  # An outbox must not send the events again, because that cannot help.
+                raise PublishError(text) from error
+            raise PublishUnknown(f"{text}; reschedule it again", [message.id for message in messages]) from error
 
     def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         """Publishes a request. The future ``reply`` gets the reply, or NoReply if the connection is lost."""
@@ -251,23 +267,27 @@ class RabbitMQBroker(Broker):
         so that they delete it on arrival.
 
         Needs read permission on the delay queues and write permission on ``postroom.control``."""
-        is_wanted = _reporting(lambda event: event.id == event_id, on_deleted)
+        is_wanted = _reporting(lambda event: event.id == event_id and not overtakes(event, requested_at), on_deleted)
         if self._request(partial(delayed_events.delete_delayed, only_one=True), self._reader, queue, is_wanted):
             return CancelOutcome.CANCELLED
         try:
-            outcome = self.cancel_in_hand(queue, event_id, CancelMode.ANY if running else CancelMode.UNSTARTED)
+            mode = CancelMode.ANY if running else CancelMode.UNSTARTED
+            outcome = self.cancel_in_hand(queue, event_id, mode, requested_at)
         except MissingQueue:
             return CancelOutcome.TOO_LATE
         if outcome is not CancelOutcome.UNCONFIRMED:
             return outcome
-        requested_at = requested_at or time_of_day.now()
+        self._delete_on_arrival(queue, event_id, requested_at or time_of_day.now())
+        return CancelOutcome.MARKED
+
+    def _delete_on_arrival(self, queue: str, event_id: str, requested_at: float) -> None:
+        """Has all consumers drop the events with this id that were published until ``requested_at``."""
         message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, event_id), requested_at)
         try:
             self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
         except PublishError as error:
             raise BrokerError(f"{queue} {event_id} is not cancelled, and may run: {error}") from error
         self._request(notices.publish_cancelled, queue, event_id, requested_at)
-        return CancelOutcome.MARKED
 
     def cancel_many(
         self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback = ignore_deleted

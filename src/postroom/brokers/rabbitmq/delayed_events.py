@@ -52,6 +52,23 @@ async def delete_delayed(
     return deleted
 
 
+async def keep_latest(connection: AMQPConnection, reader: CarefulReader, queue: str, new: Message) -> None:
+    """Deletes the delayed events with the id of ``new``, except the one that was published last. Each of several
+    concurrent callers has published its event before, so the last one to read sees them all."""
+    latest = new.published
+
+    def is_superseded(event: Message) -> bool:
+        nonlocal latest
+        if event.id != new.id:
+            return False
+        latest = max(latest, event.published)
+        return event.published < latest
+
+    await delete_delayed(connection, reader, queue, is_superseded)
+    if latest > new.published:  # The first pass may have kept events before it came to the latest.
+        await delete_delayed(connection, reader, queue, is_superseded)
+
+
 async def make_due(
     connection: AMQPConnection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
 ) -> int:

@@ -155,6 +155,6 @@ def _decode_notice(body: bytes) -> Notice:
         return body.decode("utf-8", "replace")
     if isinstance(fields, list):
         return ReportQuestion.from_words(fields)
-    if fields.how == WHEN_IT_ARRIVES:
+    if fields.how == WHEN_IT_ARRIVES or fields.requested_at is not None:
         return fields
     return event_question(fields.queue, fields.event, fields.how)

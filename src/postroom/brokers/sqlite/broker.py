@@ -4,13 +4,13 @@ import json
 import sqlite3
 import time
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.databases.batches import Batches
-from postroom.base.wire.headers import key, urgent
+from postroom.base.wire.headers import key, supersedes, urgent
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import end_of_prefix
@@ -39,6 +39,7 @@ from .statements import (
     DELETE_UNHELD_RANGE,
     DELETE_WAITING,
     HOLDERS,
+    LATEST_SUPERSEDED,
     READY_TO_MOVE,
     REQUEUE,
     STATEMENTS,
@@ -132,6 +133,14 @@ class SQLiteBroker(TableBroker):
     def close(self) -> None:
         super().close()
         self._handle.disconnect()
+
+    def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
+        super().publish(queue, messages, delay, timeout)
+        for event in messages:
+            if supersedes(event.headers):
+                with suppress(BrokerError):  # What is left was due and in a consumer's hand, so it counts as started.
+                    for (published,) in self._rows(LATEST_SUPERSEDED, queue, event.id):
+                        self._cancel_superseded(queue, event.id, published)
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Sends a question about an event to the consumers that hold it, or a request for reports to all, and passes

@@ -6,7 +6,7 @@ from contextlib import suppress
 from operator import attrgetter
 
 from postroom.base.system.threads import ServiceThread
-from postroom.base.wire.headers import are_usual, key, urgent
+from postroom.base.wire.headers import are_usual, key, supersedes, urgent
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, PublishCall, TablePublisher, take
@@ -14,6 +14,7 @@ from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON
 from . import faults, streams, wake
 from .connection import CommitUnknown, Handle
 from .schema import DELAYED, NEXT_URGENT, READY, declare
+from .statements import DELETE_SUPERSEDED
 
 INSERT_BATCH_SIZE = 10
 """How many events one statement inserts. One by one they take almost twice as long."""
@@ -147,6 +148,9 @@ class SQLitePublisher(TablePublisher):
                     None if is_plain else key(message.headers),
                 )
             connection.execute(_INSERT[len(messages)], values)
+        for message in () if is_plain else call.messages:
+            if supersedes(message.headers):
+                connection.execute(DELETE_SUPERSEDED, (call.queue, message.id))
         return len(ordinary) < len(call.messages)
 
 

@@ -221,6 +221,9 @@ WHERE state IN ({READY}, {BLOCKED}) AND queue = {_QUEUE} AND seq > ?2 AND seq <=
 DELETE_DELAYED: Final = f"DELETE FROM {_EVENTS_WITH_ID} AND state = {DELAYED}"  # noqa: S608
 DELETE_WAITING: Final = f"DELETE FROM {_EVENTS_WITH_ID} AND state IN ({READY}, {BLOCKED})"  # noqa: S608
 DELETE_NOT_DELAYED: Final = f"DELETE FROM {_EVENTS_WITH_ID} AND state <> {DELAYED}"  # noqa: S608
+_SUPERSEDED: Final = f"{_EVENTS_WITH_ID} AND published < (SELECT max(published) FROM {_EVENTS_WITH_ID})"  # noqa: S608
+DELETE_SUPERSEDED: Final = f"DELETE FROM {_SUPERSEDED} AND state != {IN_HAND}"  # noqa: S608
+LATEST_SUPERSEDED: Final = f"SELECT published FROM {_SUPERSEDED} ORDER BY published DESC LIMIT 1"  # noqa: S608
 DELETE_UNHELD: Final = f"DELETE FROM events WHERE seq = ? AND id = ? AND state != {IN_HAND}"  # noqa: S608
 # ?1 queue, ?2 and ?3 a range of ids, ?4 limit
 DELETE_UNHELD_RANGE: Final = f"""

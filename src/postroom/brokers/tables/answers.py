@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.policy.report import ConsumerReport, HeldEventReport
-from postroom.brokers.questions import Answer, Question, ReportQuestion, event_question
+from postroom.brokers.questions import Answer, CancelQuestion, Question, ReportQuestion, event_question
 
 MAX_LIST_LENGTH: Final = 300
 """A question whose list of queues has more characters asks about all queues instead."""
@@ -20,6 +20,8 @@ _event_answer_decoder: "Final[msgspec.json.Decoder[bool | HeldEventReport | None
 
 def fields(question: Question) -> tuple[str, str, str]:
     """Returns a question's queue, event and kind. For a list of queues, the first has their names."""
+    if isinstance(question, CancelQuestion) and question.requested_at is not None:
+        return question.queue, question.event, f"{question.how} {question.requested_at}"
     if not isinstance(question, ReportQuestion):
         return question.queue, question.event, question.how
     names = " ".join(question.to_words())
@@ -30,6 +32,9 @@ def fields(question: Question) -> tuple[str, str, str]:
 
 def question_of(queue: str, event: str, how: str) -> Question:
     """Returns the question that has these ``fields``."""
+    how, _, requested_at = how.partition(" ")
+    if requested_at:
+        return CancelQuestion(queue, event, how, float(requested_at))
     return event_question(queue, event, how) if how else ReportQuestion.from_words(queue.split())
 
 

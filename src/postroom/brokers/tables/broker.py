@@ -20,10 +20,10 @@ from postroom.base.wire.reply import Reply
 from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
+from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted, overtakes
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import UNLIMITED, Figures, InspectedEvent, found_ready
-from postroom.brokers.lines.backlog import apply_debounce
+from postroom.brokers.lines.backlog import apply_line
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError, PublishUnknown
 
@@ -304,7 +304,7 @@ class TableBroker(Broker):
         rows = self._rows(self.statements.find, queue, event_id)
         if not rows:
             return None
-        return apply_debounce(_event_from_row(rows[0]), partial(self.controls.line_row, queue), time.time())
+        return apply_line(_event_from_row(rows[0]), partial(self.controls.line_row, queue), time.time())
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         rows = self._rows(self.statements.unfinished, queue, list(event_ids))
@@ -342,7 +342,10 @@ class TableBroker(Broker):
         requested_at: float | None = None,
     ) -> CancelOutcome:
         """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it."""
-        rows = [] if on_deleted is ignore_deleted else self._rows(self.statements.with_id, queue, event_id)
+        rows = self._rows(self.statements.with_id, queue, event_id)
+        events = [_event_from_row(row).message for *row, _, _ in rows]
+        if any(overtakes(event, requested_at) for event in events):
+            return CancelOutcome.TOO_LATE
         deadline = time.monotonic() + ANSWER_TIMEOUT
         while (outcome := self._delete_waiting(queue, event_id)) is CancelOutcome.UNCONFIRMED:
             outcome = self._cancel_held(
@@ -350,8 +353,8 @@ class TableBroker(Broker):
             )
             if outcome is not CancelOutcome.UNCONFIRMED or time.monotonic() > deadline:
                 break
-        if outcome is CancelOutcome.CANCELLED and rows:
-            on_deleted([_event_from_row(row).message for *row, _, _ in rows])
+        if outcome is CancelOutcome.CANCELLED and events:
+            on_deleted(events)
         return outcome
 
     def cancel_many(

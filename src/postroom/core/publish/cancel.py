@@ -30,10 +30,10 @@ from .publish import in_thread, refuse_async
 def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
     """Cancels an event that is delayed or waits for a worker.
 
-    For a handler with ``once=True``, a call without ``running`` or ``connection`` records the id as done, so that no
-    event with this id runs for 7 days. It waits for a running event to end, and returns True or False, also in a
-    Django transaction. In an open SQLAlchemy session it returns None. On a shared queue, pass the job as ``queue``.
-    To publish the id again, pass ``running=True``.
+    For a handler with ``once=True``, a call without ``running`` or ``connection`` records the cancellation, so that
+    no event that was published with this id runs. It waits for a running event to end, and returns True or False,
+    also in a Django transaction. In an open SQLAlchemy session it returns None. On a shared queue, pass the job as
+    ``queue``.
 
     Args:
         queue: A ``Queue``, its name, a job or a flow.
@@ -99,7 +99,7 @@ def _delete(request: CancelRequest) -> CancelOutcome:
         from postroom.core.outbox.connection import join_transaction  # only programs with an outbox need this
         from postroom.core.outbox.rows import insert_cancellation
 
-        now = time_of_day.now()
+        now = time_of_day.distinct_now()
         insert = partial(insert_cancellation, queue=queue, event_id=event_id, running=running, requested_at=now)
         join_transaction(request.connection, insert)
         return CancelOutcome.DEFERRED

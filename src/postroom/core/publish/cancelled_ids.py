@@ -1,7 +1,7 @@
 """The ids that this process has lately cancelled.
 
-A worker skips a second flow or ``once=True`` job with the same id as a duplicate, without a warning. If the
-application has just cancelled that id, it wants a replacement instead, and must be told when it gets none.
+If the application cancels an id and then enqueues it, it reschedules the job. So that enqueue acts like one with
+``replace=True``, and two requests that do this at once leave one job.
 """
 
 from collections import deque

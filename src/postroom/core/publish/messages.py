@@ -13,6 +13,7 @@ from postroom.base.system import time_of_day
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse, to_json
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import (
     MAX_DELAY,
     Content,
@@ -51,6 +52,7 @@ class PublishOptions(Struct, frozen=True, kw_only=True):
     timeout: float | timedelta | None = None
     hard_timeout: float | timedelta | None = None
     event_id: str | None = None
+    replace: bool = False
     name: str | None = None
     headers: Mapping[str, Header] | None = None
     outbox: bool = True
@@ -72,13 +74,29 @@ def message_of(route: Route[Any], content: Content, options: PublishOptions = NO
     if job := _job_of(route, headers):
         event_id = id_for_job(job, event_id)
         check_id(route.name, event_id)
-    is_replacement = options.event_id is not None and take_cancelled(route.name, event_id)
-    if is_replacement:
-        headers[h.REPLACES] = True
+    published = time_of_day.now() if options.event_id is None else time_of_day.distinct_now()
+    is_cancelled = options.event_id is not None and take_cancelled(route.name, event_id)
+    if is_cancelled or options.replace:
+        headers[_replacement_header(route, options)] = True
     headers = _with_parent(route, event_id, headers)
     if route.has_keys:
         headers = _with_keys(route, content.body, headers)
-    return Message(event_id, content.body, headers, time_of_day.now())
+    return Message(event_id, content.body, headers, published)
+
+
+def _replacement_header(route: Route[Any], options: PublishOptions) -> str:
+    """Returns the header of an event that reschedules another. A flow needs its other events once it has begun."""
+    if options.event_id is None:
+        raise PostroomError(f"job {route.label!r}: replace=True needs the job_id of the job to replace")
+    assignment = registry.find_assignment(route.name)
+    if assignment is None or assignment.role is QueueRole.JOB:
+        return h.SUPERSEDES
+    if options.replace:
+        raise PostroomError(
+            f"flow {route.label!r} cannot have replace=True, because it may have begun: reschedule a job that "
+            "enqueues the flow"
+        )
+    return h.REPLACES
 
 
 def messages_of(route: Route[Any], contents: Iterable[Content], options: PublishOptions) -> list[Message]:

@@ -12,13 +12,14 @@ from postroom.base.wire.message import Content, Header, Headers, Message, check_
 from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.stored_keys import add_tenant_to_unique_key
 from postroom.base.wire.stream import is_stream
+from postroom.brokers.abilities import keeps_lines
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue, Route
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
-from postroom.core.runtime.runtime import current
-from postroom.errors import PostroomError, PublishUnknown
+from postroom.core.runtime.runtime import current, settings
+from postroom.errors import PostroomError, PublishUnknown, Unsupported
 
 from .caller_transaction import joins_at_call
 from .messages import PublishOptions, content_of_json, delay_in_seconds, message_of, messages_of
@@ -294,11 +295,16 @@ async def asend(route: Route[Any], messages: Sequence[Message], options: Publish
 
 
 def delay_in_broker(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> float:
-    """Returns the seconds for which the broker delays the messages. With ``keep="first"``, a delayed event owns its
-    key from now on. So it is stored as ready, and gets a header that makes it wait in its line."""
+    """Returns the seconds for which the broker delays the messages. A delayed event with a unique key is merged with
+    others from now on. So it is stored as ready, and gets a header that makes it wait in its line."""
     delay = delay_in_seconds(route, options.delay, options.at)
-    if not delay or route.uniqueness is None or route.uniqueness.keep != "first":
+    if not delay or route.uniqueness is None:
         return delay
+    if not keeps_lines(settings().broker):
+        raise Unsupported(
+            f"job {route.label!r} has unique_by, and RabbitMQ cannot merge delayed jobs: leave out delay= and at=, "
+            "or remove unique_by and enqueue with a job_id and replace=True"
+        )
     for message in messages:
         message.headers[NOT_BEFORE] = current().clock() + delay
     return 0.0

@@ -116,7 +116,7 @@ class _CancelOperation(QueueOperation):
         self.queue = queue
         self._event_id = event_id
         self._running = running
-        self._requested_at = time_of_day.now()  # A session may hold the operation while the id is published again.
+        self._requested_at = time_of_day.distinct_now()  # A session may hold this while the id is published again.
 
     def describe(self) -> str:
         return described_cancellation(self.queue, self._event_id)

@@ -34,6 +34,7 @@ class EnqueueOptions(TypedDict, total=False):
     hard_timeout: float | timedelta | None
     job_id: str | None
     event_id: str | None
+    replace: bool
     name: str | None
     headers: Mapping[str, Header] | None
     outbox: bool
@@ -123,6 +124,8 @@ class Enqueuer(Generic[P]):
                 after PublishUnknown. On a shared queue, ``@`` and the job's name are appended, and count towards the
                 length. The id is an idempotency key for flows and with ``once=True``; other jobs run duplicates too.
             event_id: The name of ``job_id`` in Zulip's API. Give only one of the two.
+            replace: Reschedules the job with this ``job_id``: the new job takes its place unless it has started, and
+                runs even if that id has succeeded with ``once=True``. Not for a flow.
             name: The kind of job, which logs, commands, the dashboard and metrics show. Use a few fixed names of up
                 to 200 characters, without ids or personal data.
             headers: Metadata that travels with the job.
@@ -154,7 +157,7 @@ class Enqueuer(Generic[P]):
     def _messages(self, calls: Iterable[Any]) -> list[Message]:
         if not isinstance(calls, Iterable) or isinstance(calls, str | Mapping):
             raise WrongPayload(f"{self._name}.enqueue_many takes a list of calls, not {calls!r:.80}")
-        if self._options.event_id is not None:
+        if self._options.event_id is not None or self._options.replace:
             raise PostroomError(f"{self._name}.enqueue_many gives each job an id of its own: leave out job_id=")
         return self._definition.messages(calls, self._options)
 
