@@ -59,8 +59,6 @@ class HeldOperation:
             self._write(alias, self._operation, holder=self._holder)
             self.rows[alias] = before, _highest_id(alias)
         self._is_decided = False
-        if current().test_relay is None and not _beating.locked():
-            start(_beat_while_held, "postroom-held-jobs")
 
     def _follow(self, connection: Any) -> None:
         self._open.add(connection.alias)
@@ -123,6 +121,11 @@ def _highest_id(alias: str) -> int:
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT MAX(id) FROM postroom_outbox")
         return int(cursor.fetchone()[0] or 0)
+
+
+def start_heartbeat() -> None:
+    if not _beating.locked():
+        start(_beat_while_held, "postroom-held-jobs")
 
 
 def _beat_while_held() -> None:
