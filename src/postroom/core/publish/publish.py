@@ -81,8 +81,7 @@ def queue_json_publish(
             and metrics show it. Use a few fixed names of up to 200 characters, without ids or personal data.
         headers: Metadata that travels with the event.
         outbox: False publishes at once, even in a transaction.
-        using: In Django, the database whose transaction to join if several are open. The default is the one named
-            "default", or else the first.
+        using: In Django, the only database whose transaction to join. By default, it joins all that are open.
         connection: Outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose transaction to
             join. After ``postroom.sqlalchemy.bind``, the default is the session that is open here.
 

@@ -130,8 +130,7 @@ class Enqueuer(Generic[P]):
                 to 200 characters, without ids or personal data.
             headers: Metadata that travels with the job.
             outbox: False enqueues at once, even in a transaction.
-            using: In Django, the database whose transaction to join if several are open, by default the one named
-                "default", or else the first.
+            using: In Django, the only database whose transaction to join. By default, it joins all that are open.
             connection: Outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose
                 transaction to join. After ``postroom.sqlalchemy.bind``, the default is the session that is open here.
         """
