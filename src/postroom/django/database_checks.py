@@ -46,7 +46,7 @@ def _check_tables(alias: str) -> Iterator[CheckMessage]:
     needed_tables = {model._meta.db_table for model in models if router.allow_migrate_model(alias, model)}
     existing_tables = [] if is_missing(alias) else connections[alias].introspection.table_names()
     missing = sorted(needed_tables.difference(existing_tables))
-    if "postroom_outbox" not in missing:
+    if "postroom_outbox" in existing_tables:
         yield from _check_relay(alias)
     if missing and manage.words()[1:2] != ["migrate"]:
         # Not an error: that would keep `migrate` from creating them.
