@@ -127,9 +127,9 @@ class Workers:
             warnings = " ".join(record["warning"] for record in records if "warning" in record)
             warned_jobs |= {record["job"] for record in records if "job" in record and record["id"] in warnings}
             model.problems += _find_leaks(event, records, model.writes)
-            if event.fails != bool(failure) or {"done": True} not in records:
+            fails = _update_model(model, event, steps) or event.fails
+            if fails != bool(failure) or {"done": True} not in records:
                 model.problems.append(f"the event {'fails: ' + failure if failure else 'does not fail'}")
-            _update_model(model, event, steps)
             model.expect_at_end(self.stored(), warned_jobs)
             if model.problems:
                 break
@@ -147,8 +147,8 @@ def _find_leaks(event: Event, records: list[dict[str, Any]], committed_writes: s
             yield f"R5: an event sees an uncommitted write of an earlier one ({min(leaked_writes)})"
 
 
-def _update_model(model: Model, event: Event, steps: list[tuple[str, str, str]]) -> None:
-    """Applies the steps of an event to the model."""
+def _update_model(model: Model, event: Event, steps: list[tuple[str, str, str]]) -> bool:
+    """Applies the steps of an event to the model. Returns whether it leaves uncommitted writes."""
     session, writes_before, has_other_sessions = ModelSession(model), set(model.writes), False
     other_sessions_jobs = []
     for action, variant, name in steps:
@@ -168,17 +168,18 @@ def _update_model(model: Model, event: Event, steps: list[tuple[str, str, str]])
             session.roll_back()
         elif action in ("another session reads", "close the others"):
             has_other_sessions = action == "another session reads"
+    leaves_writes = bool(session.writes) and not event.once
     if event.once and event.fails:
         model.writes = writes_before
         session.set_state([name for action, _, name in steps if action == "enqueue"], JobState.ROLLED_BACK)
     elif event.once:
         session.commit()
     elif event.session == "long-lived":
-        if session.has_committed and not session.writes:  # R3 publishes these jobs, and R5 rolls them back
-            session.set_state(session.jobs, JobState.OPEN)
+        session.respond()
         session.roll_back()
     else:
-        session.close(failed=event.fails)
+        session.close()
+    return leaves_writes
 
 
 class Consumer(Workers):

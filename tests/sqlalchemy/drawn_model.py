@@ -5,13 +5,14 @@ R1  A job that is enqueued in a session's transaction, also before the first wri
 R2  When a response starts, and before each chunk, every job so far is durable, unless its session has uncommitted
     writes. Then it later exists exactly if those do. A read is no write. If a job cannot be stored, the client gets
     no success status, or no further chunk. A transaction that a stream has begun explicitly keeps its jobs.
-R3  A session that is closed without changes publishes its jobs. One that is closed with uncommitted changes, or by an
-    exception before its first commit, discards them with a warning that names them. In Flask, a status from 400 on
-    counts as an exception. No job is missing without a rollback, an exception or such a warning.
+R3  A session that is closed without changes publishes its jobs, also after an exception. One that is closed with
+    uncommitted changes discards them with a warning that names them. No job is missing without a rollback or such a
+    warning.
 R4  A background task joins the request's session only if that has uncommitted writes, or if the task has used it.
     Otherwise its job is durable when the enqueue returns.
 R5  No event sees the scoped session of an earlier event, its ``info``, its uncommitted writes or its jobs. A
-    long-lived session is rolled back when the event that began its transaction fails.
+    long-lived session is rolled back when the event that began its transaction fails. An event that returns with
+    uncommitted writes fails.
 """
 
 from collections import Counter
@@ -79,7 +80,7 @@ class Model:
             elif copies and state is JobState.ROLLED_BACK:
                 problem = "R1: a job exists although it was rolled back"
             elif copies and state is JobState.DISCARDED:
-                problem = "R3: a job exists although its session has failed or lost its changes"
+                problem = "R3: a job exists although its session has lost its changes"
             elif not copies and state is JobState.COMMITTED:
                 problem = "R1: a job is missing although its transaction has committed"
             elif not copies and state is JobState.PUBLISHED and not excused:
@@ -100,7 +101,6 @@ class ModelSession:
     def __init__(self, model: Model) -> None:
         self.model = model
         self.levels = [Level()]
-        self.has_committed = False
         self.is_begun_by_stream = False
 
     @property
@@ -132,15 +132,13 @@ class ModelSession:
 
     def commit(self) -> None:
         self.model.writes.update(self.writes)
-        self.has_committed = True
         self._end(JobState.COMMITTED if self.writes else JobState.PUBLISHED)
 
     def roll_back(self) -> None:
         self._end(JobState.ROLLED_BACK)
 
-    def close(self, *, failed: bool) -> None:
-        failed_before_commit = failed and not self.has_committed
-        self._end(JobState.DISCARDED if self.writes or failed_before_commit else JobState.PUBLISHED)
+    def close(self) -> None:
+        self._end(JobState.DISCARDED if self.writes else JobState.PUBLISHED)
 
     def respond(self) -> None:
         """Applies R2 at the start of a response or before a chunk."""

@@ -542,7 +542,7 @@ class RequestRunner(logging.Handler):
 
     def record_close(self, *, failed: bool) -> None:
         self.history.append("close after a failure" if failed else "close")
-        self.sessions.pop().model.close(failed=failed)
+        self.sessions.pop().model.close()
 
     def record_commit(self, session: Session) -> None:
         if not session.in_nested_transaction():

@@ -52,7 +52,13 @@ def declare(application: str, url: URL, records: Path) -> Callable[[], None]:
             worker = consume if name.startswith("blocking") else consume_async
             assign_queue(Queue(name, dict[str, Any], max_attempts=1), once=name.endswith("once"))(worker)
     logging.getLogger("postroom").addHandler(app)
-    return app.dispose
+
+    def close() -> None:
+        if application == "plain":
+            app.sessions["long-lived"]().close()
+        app.dispose()
+
+    return close
 
 
 class Application(logging.Handler):

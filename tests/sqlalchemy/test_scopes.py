@@ -68,9 +68,9 @@ def test_events_follow_the_session_of_an_async_dependency(shop: Shop, with_app: 
         await everyone.wait()
         await aqueue_json_publish(shop.jobs, number)
         await everyone.wait()
+        session.add(new_order := Order())
         if number % 2:
             raise HTTPException(409)
-        session.add(new_order := Order())
         await session.commit()
         await session.refresh(new_order)
         await aqueue_json_publish(shop.jobs, 10 + number)
@@ -97,9 +97,9 @@ def blocking_application(shop: Shop, requests: int) -> FastAPI:
         everyone.wait()
 
     def finish(number: int, session: Session) -> None:
+        session.add(Order())
         if number % 2:
             raise HTTPException(409)
-        session.add(Order())
         session.commit()
 
     @app.post("/blocking/{number}", dependencies=[Depends(log_in)])
@@ -169,20 +169,20 @@ def test_events_follow_the_session_of_flask_sqlalchemy(shop: Shop) -> None:
     @app.post("/<how>")
     def order(how: str) -> str:
         shop.publish(how)
-        if how == "aborted":
+        if not how.startswith("only-"):
+            db.session.add(Order())
+        if how.endswith("aborted"):
             abort(409)
         if how == "raised":
             raise ZeroDivisionError
-        if how != "only-published":
-            db.session.add(Order())
         if how == "committed":
             db.session.commit()
             shop.publish("after")
         return ""
 
-    for how in ("aborted", "raised", "forgotten", "committed", "only-published"):
+    for how in ("aborted", "raised", "forgotten", "committed", "only-published", "only-aborted"):
         app.test_client().post(f"/{how}")
-    assert shop.arrived() == ["committed", "after", "only-published"]
+    assert shop.arrived() == ["committed", "after", "only-published", "only-aborted"]
 
 
 @on_sqlite
@@ -194,6 +194,7 @@ def test_a_worker_that_leaves_its_session_open(shop: Shop, request: pytest.Fixtu
     def step(how: str) -> None:
         shop.publish(how)
         if how == "failed":
+            sessions.add(Order())
             raise ZeroDivisionError
 
     sessions.commit()  # by an earlier event on this thread
@@ -254,8 +255,9 @@ def test_live_events_wait_for_a_request_but_not_for_a_websocket(shop: Shop, requ
 
     @app.post("/")
     async def fail() -> None:
-        async with sessions():
+        async with sessions() as session:
             await asend_event("failed", to="ada")
+            session.add(Order())
             raise HTTPException(409)
 
     @app.websocket("/")
@@ -404,7 +406,7 @@ def test_a_request_fails_in_time_if_its_own_database_is_a_stalled_broker(shop: S
     bind(shop.engine)
     shop.publish("first")
     configure(broker=shop.address, publish_timeout=0.5)
-    with shop.engine.begin() as blocker:
-        blocker.execute(text("LOCK TABLE postroom.events"))
+    with contextlib.closing(shop.engine.raw_connection()) as blocker:
+        blocker.cursor().execute("LOCK TABLE postroom.events")
         with pytest.raises(PublishError), Session(shop.engine):
             shop.publish("stalled")

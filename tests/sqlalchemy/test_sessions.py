@@ -120,6 +120,7 @@ def test_an_event_that_is_discarded_without_a_rollback_is_named(shop: Shop, how:
         elif how == "modified":
             session.get_one(Order, 1).email = "ada@example.com"
         elif how == "failed":
+            session.add(Order())
             raise ZeroDivisionError
     assert shop.arrived() == []
     (warning,) = caplog.messages
@@ -159,10 +160,10 @@ def test_a_commit_that_fails_publishes_nothing(shop: Shop) -> None:
 def test_events_join_the_innermost_session_of_the_bound_engine(shop: Shop) -> None:
     bind(shop.engine)
     with Session(shop.engine) as outer:
-        outer.add(Order())
         with Session(shop.engine) as inner:
             shop.publish("inner")
             inner.commit()
+        outer.add(Order())
         with Session(shop.engine):
             shop.publish("handed to the outer session")
         with Session(create_engine("sqlite://")) as other:
@@ -249,28 +250,28 @@ def test_each_task_joins_its_own_session(shop: Shop, driver: str, caplog: Any) -
 
     async def main() -> None:
         async with sessions() as session:
-            session.add(Order())
             await asyncio.gather(*map(request, range(6)))
+            session.add(Order())
             await asyncio.create_task(in_background())
             await asyncio.to_thread(shop.publish, "a thread that works for this task")
             await aqueue_json_publish(shop.jobs, 7, outbox=False)
             await session.rollback()
 
     asyncio.run(main())
-    assert sorted(shop.arrived()) == [0, 2, 4, 6, 7]
+    assert sorted(shop.arrived()) == [0, 2, 4, 7]
     assert runtime.broker().figures("jobs").delayed == 0
-    (warning,) = caplog.messages
-    assert "outside the open transaction of the code that started this task" in warning
+    assert caplog.messages == []
 
 
 @on_sqlite
-def test_an_async_session_closed_without_a_commit_publishes_unless_it_failed(shop: Shop) -> None:
+def test_an_async_session_closed_without_a_commit_publishes_unless_it_has_written(shop: Shop) -> None:
     bind(sessions := async_scoped_session(async_sessionmaker(shop.async_engine()), asyncio.current_task))
 
     async def main() -> None:
         with contextlib.suppress(ZeroDivisionError):
             async with sessions():
                 await aqueue_json_publish(shop.jobs, "failed")
+                sessions.add(Order())
                 raise ZeroDivisionError
         await sessions.execute(select(Order))
         await aqueue_json_publish(shop.jobs, "read")
@@ -428,20 +429,6 @@ def test_a_session_with_several_engines_is_joined(shop: Shop, routing: str, expl
                 shop.publish(f"explicit, {ending}", connection=session)
             getattr(session, ending)()
     assert shop.arrived() == ["before the write, commit", "explicit, commit"][: 1 + explicit]
-
-
-@on_sqlite
-def test_a_transaction_of_another_engine_is_reported_at_the_publish(shop: Shop, caplog: Any) -> None:
-    bind(shop.engine)
-    with Session(create_engine(shop.url)) as other:
-        other.execute(select(Order))
-        shop.publish("beside a reader")
-        assert caplog.messages == []
-        other.add(Order())
-        event_id = shop.publish("beside a writer")
-    (warning,) = caplog.messages
-    assert warning.startswith(f"the job {event_id} for queue 'jobs' takes effect at once")
-    assert "a session whose engine was not passed to bind()" in warning
 
 
 @on_both

@@ -83,6 +83,7 @@ def test_sessions_on_one_connection_answer_each_for_itself(shop: Shop) -> None:
             with Session(connection) as writer, writer.begin():
                 writer.add(Order())
             shop.publish("read")
+        connection.commit()
     assert shop.arrived() == ["read"]
 
 

@@ -32,6 +32,17 @@ def members_of(error: BaseException) -> list[BaseException]:
     return members
 
 
+def stems_from(error: BaseException | None, origin: BaseException) -> bool:
+    """Returns whether ``error`` is ``origin``, or has it among its members, causes and contexts."""
+    pending, seen = [error], set()
+    while pending:
+        error = pending.pop()
+        if error is not None and id(error) not in seen:
+            seen.add(id(error))
+            pending += [error.__cause__, error.__context__, *members_of(error)]
+    return id(origin) in seen
+
+
 def _patience(retry: BaseException) -> tuple[float, bool, bool]:
     """Orders retries by their delay, and then by how much they hold."""
     assert isinstance(retry, Retry)

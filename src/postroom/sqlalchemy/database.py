@@ -82,6 +82,7 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
         event_sessions.separate_by_event(scoped)
     if not any(isinstance(extension, _Sessions) for extension in runtime.extensions.installed):
         runtime.extensions.install(_Sessions(), outermost=True)  # the application's middleware may use sessions too
+        runtime.extensions.install(_Returns())
     runtime.configuration.use_database(SQLAlchemyDatabase(binding))
     if "alembic" in sys.modules:  # its versions before 1.18 load no plugins
         ignore_tables()
@@ -112,6 +113,13 @@ class _Sessions(Extension):
 
     def around_burial(self) -> AbstractContextManager[object]:
         return scopes.blocking_event()
+
+
+class _Returns(Extension):
+    """Notes that a handler has returned, before middleware or Flask's teardown close its sessions."""
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        return scopes.noting_return(handler)
 
 
 @contextmanager
@@ -149,7 +157,7 @@ class SQLAlchemyDatabase:
         if using is not None:
             raise PostroomError("using= names a Django database; with SQLAlchemy pass connection=session")
         operation = QueueOperation.publication(queue, messages, delay)
-        uses = self._candidates(operation.describe())
+        uses = sessions.candidates(self.binding)
         optional_uses = _joined_only_for_writes(queue, uses)
         if not any(map(_has_written, optional_uses)):
             uses = [use for use in uses if use not in optional_uses]
@@ -157,7 +165,7 @@ class SQLAlchemyDatabase:
 
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         operation = QueueOperation.publication(queue, messages, delay)
-        uses = self._candidates(operation.describe())
+        uses = sessions.candidates(self.binding)
         optional_uses = _joined_only_for_writes(queue, uses)
         if not any(
             [await blocking.call_on_session(use.session(), partial(_has_written, use)) for use in optional_uses]
@@ -180,7 +188,7 @@ class SQLAlchemyDatabase:
 
     def cancel(self, queue: str, event_id: str, running: bool) -> CancelOutcome:
         operation = QueueOperation.cancellation(queue, event_id, running=running)
-        uses = self._candidates(operation.describe())
+        uses = sessions.candidates(self.binding)
         if not uses:
             sessions.refuse_if_late(operation.describe())
             outcome = operation.run()
@@ -199,12 +207,6 @@ class SQLAlchemyDatabase:
         )
         operation.join(partial(held_operations.hold, uses, held))
 
-    def _candidates(self, what: str) -> list[SessionUse]:
-        uses = sessions.candidates(self.binding)
-        if not uses:
-            sessions.warn_of_unjoined_transaction(what, self.binding)
-        return uses
-
     def in_transaction(self) -> bool:
         return bool(sessions.candidates(self.binding))
 
@@ -213,15 +215,19 @@ class SQLAlchemyDatabase:
 
     def prepare(self, transaction: Transaction) -> None:
         self._outbox.serve(transaction)
-        session = transaction.connection
-        if isinstance(session, Session) and (use := sessions.known_use(session)) is not None:
+        use = None
+        if isinstance(transaction.connection, Session):
+            use = sessions.known_use(transaction.connection)
+        elif transaction.core is not None:
+            use = sessions.known_bare_use(transaction.core)
+        if use is not None:
             held_operations.write_into(transaction, use)
 
     def bind_in(self, session: Any) -> Any:
         return self.binding.bind_in(session)
 
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
-        return sessions.for_thread(act, self._candidates("a cancellation"))
+        return sessions.for_thread(act, sessions.candidates(self.binding))
 
     def call_in_transaction(self, act: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(self.for_thread(act))
@@ -309,6 +315,7 @@ def _joined_only_for_writes(queue: str, uses: list[SessionUse]) -> list[SessionU
     scope = sessions.scope.get()
     if scope is None:
         return []
+    uses = [use for use in uses if not sessions.is_inherited(use)]  # Another task may be using those.
     if queue == EVENTS and scope.is_long:
         are_explicit = (writes_of(session).is_explicit() for use in uses if (session := use.session()) is not None)
         return [] if any(use.managed for use in uses) or any(are_explicit) else uses

@@ -2,6 +2,7 @@
 
 Each event has its own instances of the bound scoped sessions, which are closed when it ends. If it fails, the
 transactions that it has begun in other sessions are rolled back, because such a session may serve the next event too.
+An event that returns with uncommitted writes has failed.
 """
 
 import logging
@@ -17,10 +18,13 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
+from postroom.errors import PostroomError
 from postroom.extend import current
 
-from . import sessions
+from . import bare_connections, sessions
+from .bare_connections import StandIn
 from .sessions import Caller, SessionScope, caller
+from .writes import Evidence, writes_of
 
 log = logging.getLogger("postroom")
 
@@ -35,10 +39,33 @@ class EventSessions:
 
     def __init__(self, scope: SessionScope) -> None:
         self.scope = scope
+        scope.since = scope.began  # In a test, it may run inside a request.
+        self.has_returned = False
+        self._has_lost_writes = False
         self.scoped: dict[Hashable, tuple[Any, Caller]] = {}
         self.begun: weakref.WeakKeyDictionary[SessionTransaction, Caller] = weakref.WeakKeyDictionary()
         self._busy: set[int] = set()
         self._is_over = False
+
+    def left_open(self) -> list[Session]:
+        """Returns the sessions and bare connections in which the event may have left writes, and that are idle."""
+        begun = [*self._transactions(), *self._connections()]
+        idle = [session for session, owner in begun if not self._is_running(owner)]
+        return [session for session in idle if writes_of(session).evidence > Evidence.ONLY_READS]
+
+    def check(self, session: Session) -> None:
+        """Notes whether a session that nobody will commit has writes. A failed transaction does not count, because
+        the handler has seen its error."""
+        writes = writes_of(session)
+        if writes.began > self.scope.began or isinstance(session, StandIn):
+            self._has_lost_writes |= bool(writes.exist()) and not writes.is_autocommit()
+
+    def refuse_lost_writes(self) -> None:
+        if self._has_lost_writes:
+            raise PostroomError(
+                "the job has returned with uncommitted writes, which are not saved: end each transaction with "
+                "commit() or rollback()"
+            )
 
     def end(self) -> list[Ending]:
         """Marks the event as over, and returns the calls that close its scoped sessions and, if it has failed, roll
@@ -58,6 +85,11 @@ class EventSessions:
                 for session, owner in self._transactions()
                 # In a test, the rollback of a session on a given connection may undo the test's own data.
                 if includes(owner) and not (current().test_relay and isinstance(session.bind, Connection))
+            ]
+            endings += [
+                (stand_in, partial(_end_or_warn, stand_in.bind.rollback))
+                for stand_in, owner in self._connections()
+                if includes(owner)
             ]
         return endings
 
@@ -90,6 +122,11 @@ class EventSessions:
             if transaction.session.get_transaction() is transaction
         ]
 
+    def _connections(self) -> list[tuple[StandIn, Caller]]:
+        """Returns the bare connections that are still in a transaction which this event has begun."""
+        begun = [bare for bare in bare_connections.in_context() if bare.began > self.scope.began]
+        return [(sessions.stand_in_for(bare), bare.owner) for bare in begun]
+
     def _is_running(self, owner: Caller) -> bool:
         task = None if owner.task is None or owner.task == self.scope.task else owner.task()
         return owner.thread in self._busy or (task is not None and not task.done())
@@ -110,6 +147,13 @@ def note_transaction(transaction: SessionTransaction) -> None:
     """Records that the running event, if there is one, has begun this transaction."""
     if (event := running.get()) is not None:
         event.begun[transaction] = caller()
+
+
+def note_close(session: Session) -> None:
+    """Checks a session that is closed after its handler has returned, as by Flask's teardown."""
+    event = running.get()
+    if event is not None and event.has_returned and writes_of(session).evidence > Evidence.ONLY_READS:
+        event.check(session)
 
 
 def separate_by_event(scoped: Any) -> None:

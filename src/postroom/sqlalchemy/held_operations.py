@@ -8,6 +8,10 @@ whether the session has written. If it has not, the events depend on nothing, an
 - at the end of a scope, they stay, because the session may still commit;
 - when it is closed, they are discarded with its writes, and a warning names them.
 
+An event also depends on the other sessions that were open at its publish. It waits for those that have written, and
+is discarded if they lose their writes. A session that has only read discards nothing, unless the application rolls
+back the very session that the event has joined.
+
 The functions that settle events use the session's connections. They return the publishing as a ``Publish``, so that
 the caller can first release the connection, or move to another thread.
 
@@ -30,24 +34,26 @@ from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
+from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
+from sqlalchemy.orm import Session, SessionTransactionOrigin
 
+from postroom.base.exception_groups import stems_from
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import start
 from postroom.base.system.windows import register_at_fork
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
 from postroom.extend import Transaction, UncommittedPublish, current, join_transaction
 
-from . import sessions, unbound_app
+from . import safety_copies, sessions, unbound_app
+from .bare_connections import StandIn
 from .binding import Binding
 from .blocking import call_blocking
+from .internals import savepoints_of
 from .sessions import SessionScope, SessionUse
 from .writes import Evidence, Writes, writes_of
 
 log = logging.getLogger("postroom")
-
-_DISCARD_ADVICE: Final = "To enqueue it in any case, pass outbox=False"
 
 Publish = Callable[[], None] | None
 """A blocking function that publishes events and raises PostroomError, or None if there are none."""
@@ -63,14 +69,20 @@ class HeldOperation(Struct, eq=False):
     events: UncommittedPublish | None = None
     """What it publishes, unless it is a cancellation."""
     scope: SessionScope | None = None
-    outer: list[tuple[SessionUse, int]] = []
-    """The other sessions that were open, each with its number of rollbacks."""
-    handling: int = 0
-    """The ``id`` of the exception that was being handled, which therefore does not mean that the session failed."""
+    holder: SessionUse | None = None
+    """The session that holds it now."""
+    joined: SessionUse | None = None
+    """The caller's own session that it has joined, whose rollback discards it even without writes."""
+    within: list[SessionUse] = []
+    """The sessions on whose present transactions it depends, including ``holder``."""
+    copy: str = ""
+    """The holder of its safety copy, if it has one."""
+    reported: BaseException | None = None
+    """The exception that it reports. It is published after a rollback that this exception causes."""
     errors: int = 0
     """The number of failures that the transaction had already."""
-    savepoints: "list[weakref.ref[SessionTransaction]]" = []
-    written_in: "list[weakref.ref[SessionTransaction]] | None" = None
+    savepoints: list[weakref.ref[Any]] = []
+    written_in: list[weakref.ref[Any]] | None = None
     """The savepoints that were open when it was written early, or None if it has not been written."""
 
 
@@ -78,7 +90,7 @@ class _SessionOperations(Struct):
     """The events of one session. ``writes`` keeps its connections, which can still be asked if it is collected."""
 
     writes: Writes
-    events: list[HeldOperation] = []
+    events: dict[HeldOperation, None] = {}
 
 
 _held: Final[dict[SessionUse, _SessionOperations]] = {}
@@ -92,10 +104,14 @@ def hold(uses: list[SessionUse], held: HeldOperation) -> None:
     it. Raises PostroomError if the transaction for which it was called has been discarded."""
     sessions.refuse_if_late(held.name)
     joined = uses[0]
-    joined.touch()
+    if not sessions.is_bystander(joined, held.binding):
+        joined.touch()
+        held.joined = joined
     held.scope = sessions.scope.get()
-    held.handling = id(sys.exception())
-    held.outer = [(use, use.rollbacks) for use in uses[1:]]
+    held.within = list(uses)
+    held.savepoints = [savepoint for use in uses for savepoint in _savepoints(use.session())]
+    for use in uses:
+        use.surrounded[held] = None
     if held.scope is None:
         unbound_app.warn_if_in_request(held.name, held.binding, is_pooled=joined.user.is_pooled)
     _add(joined, held)
@@ -105,9 +121,9 @@ def _add(use: SessionUse, held: HeldOperation) -> None:
     session = use.session()
     assert session is not None
     writes = writes_of(session)
-    held.savepoints = _savepoints(session)
+    held.holder = use
     held.errors = writes.errors
-    _held.setdefault(use, _SessionOperations(writes)).events.append(held)
+    _held.setdefault(use, _SessionOperations(writes)).events[held] = None
     scope = held.scope
     if scope is not None:
         # A WebSocket's scope may see any number of sessions, so it forgets those that hold no events any more.
@@ -122,9 +138,11 @@ def _add(use: SessionUse, held: HeldOperation) -> None:
         _write(session, use)  # The commit has run a listener that publishes.
 
 
-def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
-    savepoints = []
-    transaction = session.get_nested_transaction()
+def _savepoints(session: Session | None) -> list[weakref.ref[Any]]:
+    if isinstance(session, StandIn):
+        return [weakref.ref(savepoint) for savepoint in savepoints_of(session.bind)]
+    savepoints: list[weakref.ref[Any]] = []
+    transaction = None if session is None else session.get_nested_transaction()
     while transaction is not None:
         if transaction.nested and transaction.is_active:  # A listener of a savepoint's rollback is outside it.
             savepoints.append(weakref.ref(transaction))
@@ -133,7 +151,7 @@ def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
 
 
 def is_holding(use: SessionUse) -> bool:
-    return bool(_events_of(use))
+    return use in _held
 
 
 def uncommitted(event_id: str, binding: Binding) -> UncommittedPublish | None:
@@ -145,6 +163,14 @@ def uncommitted(event_id: str, binding: Binding) -> UncommittedPublish | None:
     return None
 
 
+def keep_despite(events: UncommittedPublish, error: BaseException) -> None:
+    """Lets held events survive a rollback that ``error`` causes."""
+    for use in list(_held):
+        for held in _events_of(use):
+            if held.events is events:
+                held.reported = error
+
+
 def names() -> list[str]:
     """Returns the descriptions of the publishes and cancellations that any session holds."""
     return [held.name for use in list(_held) for held in _events_of(use)]
@@ -152,7 +178,7 @@ def names() -> list[str]:
 
 def _events_of(use: SessionUse) -> list[HeldOperation]:
     holding = _held.get(use)
-    return [] if holding is None else holding.events
+    return [] if holding is None else list(holding.events)
 
 
 # Writing
@@ -167,6 +193,21 @@ def before_commit(session: Session, use: SessionUse) -> None:
         if not _has_place(session, events[0].binding):
             return
     _write(session, use)
+    waiting = [held for held in _events_of(use) if held.written_in is None and _needs_copy(held, session)]
+    if waiting and sessions.may_have_written(use):
+        join_transaction(session, partial(_store_copies, waiting))
+
+
+def _needs_copy(held: HeldOperation, session: Session) -> bool:
+    """Returns whether an event has no safety copy, and this session's commit is a real one, which can store it."""
+    is_nested = isinstance(session.bind, Connection) and not isinstance(session, StandIn)
+    return not (held.copy or is_nested or current().test_relay or any(use.managed for use in held.within))
+
+
+def _store_copies(events: list[HeldOperation], transaction: Transaction) -> None:
+    for held in events:
+        if held.events is not None:
+            held.copy = safety_copies.store(transaction, held.binding, held.write)
 
 
 def _has_place(session: Session, binding: Binding) -> bool:
@@ -178,50 +219,116 @@ def _has_place(session: Session, binding: Binding) -> bool:
 
 
 def _write(session: Session, use: SessionUse) -> None:
-    if any(held.written_in is None for held in _events_of(use)):
+    if _writable(use):
         join_transaction(session, partial(write_into, use=use))
 
 
 def write_into(transaction: Transaction, use: SessionUse) -> None:
     """Writes the session's held events that are not written yet into its transaction. It is also called before a
     publish with ``connection=``, which must not overtake them."""
-    writes_of(transaction.connection).has_events = True
+    session = use.session()
+    assert session is not None
+    writes_of(session).has_events = True
     written_before = len(transaction.written)
-    for held in _events_of(use):
-        if held.written_in is None:
-            held.write(transaction)
-            held.written_in = _savepoints(transaction.connection)
+    for held in _writable(use):
+        held.write(transaction)
+        held.written_in = _savepoints(session)
     del transaction.written[written_before:]  # This module itself warns if they are discarded.
+
+
+def _writable(use: SessionUse) -> list[HeldOperation]:
+    """Returns the session's events that are not written yet, and that wait for no other session."""
+    unwritten = [held for held in _events_of(use) if held.written_in is None]
+    others = {other for held in unwritten for other in held.within if other is not use}
+    awaited = {other for other in others if _must_wait(use, other)}
+    return [held for held in unwritten if awaited.isdisjoint(held.within)]
+
+
+def _must_wait(use: SessionUse, other: SessionUse) -> bool:
+    """Returns whether ``other`` may lose writes after ``use`` has committed, without undoing that commit too."""
+    session, other_session = use.session(), other.session()
+    if session is None or other_session is None or other.managed:
+        return False
+    is_shared = isinstance(session.bind, Connection) and session.bind is other_session.bind
+    return not is_shared and sessions.may_have_written(other)
 
 
 # The end of a transaction
 
 
 def committed(use: SessionUse) -> Publish:
-    """Removes a session's held events after its commit, and returns the ``Publish`` for those that were not
-    written."""
-    holding = _held.pop(use, None)
-    if holding is None:
-        return None
-    return _publisher([held for held in holding.events if held.written_in is None])
+    """Removes a session's held events after its commit, and returns the ``Publish`` for those that were not written
+    and that wait for no other session."""
+    use.committed, use.committed_in = True, sessions.scope.get()
+    for held in _events_of(use):
+        if held.written_in is not None:
+            _remove(held)
+    return ended(use)
 
 
-def rolled_back(use: SessionUse, savepoint: SessionTransaction | None = None) -> None:
-    """Discards the events that were published in a savepoint, or without one all that the session holds. Earlier
-    events that were written inside the savepoint count as not written again."""
-    if savepoint is None:
-        _held.pop(use, None)
-        return
-    holding = _held.get(use)
-    if holding is None:
-        return
-    undone = weakref.ref(savepoint)
-    holding.events = [held for held in holding.events if undone not in held.savepoints]
-    for held in holding.events:
-        if held.written_in is not None and undone in held.written_in:
+def ended(use: SessionUse) -> Publish:
+    """Ends all dependence on a session's transaction. Returns the ``Publish`` for the events that it still holds, and
+    that no other session takes over."""
+    publish = _release(use, _events_of(use))
+    if not use.managed:
+        for held in list(use.surrounded):
+            _detach(held, use)
+    return publish
+
+
+def before_rollback(use: SessionUse, error: BaseException | None, savepoint: object = None) -> Publish:
+    """Discards the events that depend on what a session is about to roll back: a savepoint, or else its transaction.
+    Returns the ``Publish`` for those that report ``error``, the exception that causes the rollback."""
+    undone = None if savepoint is None else weakref.ref(savepoint)
+    for held in _events_of(use):
+        if held.written_in is not None and (undone is None or undone in held.written_in):
             held.written_in = None
-    if not holding.events:
-        del _held[use]
+    events = [held for held in list(use.surrounded) if undone is None or undone in held.savepoints]
+    joined = [held for held in events if held.joined is use]
+    if len(joined) < len(events) and not use.managed and not _loses_writes(use):
+        events = joined
+    return _publisher(_discard(events, error))
+
+
+def _loses_writes(use: SessionUse) -> bool:
+    session = use.session()
+    return session is not None and writes_of(session).would_be_lost()
+
+
+def _discard(events: list[HeldOperation], error: BaseException | None) -> list[HeldOperation]:
+    """Removes these events, and returns those that must be published because they report ``error``."""
+    for held in events:
+        _remove(held)
+    return [held for held in events if _reports(held, error)]
+
+
+def _reports(held: HeldOperation, error: BaseException | None) -> bool:
+    if held.reported is None:
+        return False
+    if error is None and held.scope is not None and held.scope.failed:
+        # Flask closes its session after it has handled the exception, and does not tell one that has a handler.
+        error = held.scope.error or held.reported
+    return stems_from(error, held.reported)
+
+
+def _remove(held: HeldOperation) -> None:
+    _take_from_holder(held)
+    if held.copy:
+        safety_copies.settle(held.copy)
+    for use in list(held.within):
+        _detach(held, use)
+
+
+def _take_from_holder(held: HeldOperation) -> None:
+    if held.holder is not None and (holding := _held.get(held.holder)) is not None:
+        holding.events.pop(held, None)
+        if not holding.events:
+            _held.pop(held.holder, None)
+
+
+def _detach(held: HeldOperation, use: SessionUse) -> None:
+    held.within = [other for other in held.within if other is not use]
+    use.surrounded.pop(held, None)
 
 
 # Settling without a commit or a rollback
@@ -266,9 +373,10 @@ def _release_for_client(use: SessionUse) -> Publish:
 
 def _can_store_early(session: Session, holding: _SessionOperations) -> bool:
     writes = holding.writes
-    if writes.is_rolled_back or not _has_place(session, holding.events[0].binding):
+    binding = next(iter(holding.events)).binding
+    if writes.is_rolled_back or not _has_place(session, binding):
         return False
-    if holding.events[0].binding.url.get_backend_name() == "sqlite":
+    if binding.url.get_backend_name() == "sqlite":
         # The first write would lock the whole file against the background tasks, until the session ends.
         return bool(writes.are_in_database())
     return not writes.errors or writes.are_in_database() is not None
@@ -284,25 +392,26 @@ def scope_ended(use: SessionUse) -> Publish:
 
 
 def closed(use: SessionUse, error: BaseException | None = None, may_ask: bool = True) -> Publish:
-    """Returns the ``Publish`` for the held events that depend on no write, when nothing will commit a session, and
-    discards the others with a warning. A managed session keeps the former.
+    """Returns the ``Publish`` for the held events that depend on no write, when nothing will commit a session. The
+    events that depend on its writes are discarded with a warning. A managed session keeps the former.
 
     ``error`` is the exception that has ended the session. Without ``may_ask``, the database is not queried."""
     holding = _held.get(use)
-    if holding is None:
-        return None
-    dependence = _dependence(holding, may_ask=may_ask)
-    holding.events = [held for held, depends in dependence.items() if depends is False]
-    for held, depends in dependence.items():
-        if depends is not False:
+    dependence = {} if holding is None else _dependence(holding, may_ask=may_ask)
+    lost = [held for held, depends in dependence.items() if depends is not False]
+    elsewhere = [held for held in list(use.surrounded) if held not in dependence and held.written_in is None]
+    if elsewhere and (not may_ask or _loses_writes(use)):
+        lost += elsewhere
+    reports = _discard(lost, error)
+    for held in lost:
+        if held not in reports:
             log.warning(
-                "%s is discarded, because its session ended without committing its changes. %s",
+                "%s is discarded, because its session ended without committing its changes. To enqueue it in any "
+                "case, pass outbox=False",
                 held.name,
-                _DISCARD_ADVICE,
             )
     # Postroom commits a managed session even after the application has closed it.
-    released = [] if use.managed else holding.events
-    return _release(use, released, error)
+    return _publisher(reports + ([] if use.managed else _hand_over(use, _events_of(use))))
 
 
 def collect_in(managed: SessionUse) -> None:
@@ -323,7 +432,7 @@ def collect_in(managed: SessionUse) -> None:
 
 def _holds_events_inside(use: SessionUse, outer: SessionUse) -> bool:
     """Returns whether the session holds an event that was published while ``outer`` was open around it."""
-    return any(outer in dict(held.outer) for held in _events_of(use))
+    return use is not outer and any(outer in held.within for held in _events_of(use))
 
 
 def release_unchanged() -> None:
@@ -343,7 +452,10 @@ def release_after_commit() -> None:
         holding = _held.get(use)
         if holding is None or not holding.events or holding.writes.is_explicit():
             continue
-        if use in sessions.candidates(holding.events[0].binding) and (publish := scope_ended(use)) is not None:
+        if (
+            use in sessions.candidates(next(iter(holding.events)).binding)
+            and (publish := scope_ended(use)) is not None
+        ):
             publish()
 
 
@@ -371,56 +483,40 @@ def _dependence_without_answer(held: HeldOperation, writes: Writes) -> bool | No
     return None
 
 
-def _release(use: SessionUse, events: list[HeldOperation], error: BaseException | None = None) -> Publish:
-    """Removes these events from a session that has not written, and returns the ``Publish`` for those that no open
-    session around it takes over. An event is discarded with a warning if the code that published it has failed before
-    the session committed, or if a session around it was rolled back."""
-    holding = _held.get(use)
-    if holding is None:  # Another thread has settled them.
-        return None
-    leaving = set(events)
-    holding.events = [held for held in holding.events if held not in leaving]
-    if not holding.events:
-        _held.pop(use, None)
-    to_publish = []
+def _release(use: SessionUse, events: list[HeldOperation]) -> Publish:
+    return _publisher(_hand_over(use, events))
+
+
+def _hand_over(use: SessionUse, events: list[HeldOperation]) -> list[HeldOperation]:
+    """Removes events from a session on which they do not depend, and gives each to the next open session around it.
+    Returns those that have none."""
+    free = []
     for held in events:
-        has_raised = error is not None and id(error) != held.handling
-        scope_has_failed = held.scope is not None and held.scope.failed
-        follows_commit = use.committed and use.committed_in is held.scope
-        if follows_commit:
-            # After its own commit an event belongs to no other session, unless that commit was only a savepoint's.
-            held.outer = [(outer, rollbacks) for outer, rollbacks in held.outer if outer.managed]
-        successor = _first_open_outer(held)
-        if (has_raised or scope_has_failed) and not follows_commit:
-            log.warning(
-                "%s is discarded, because the code that enqueued it failed before its session committed. %s",
-                held.name,
-                _DISCARD_ADVICE,
-            )
-        elif any(outer.rollbacks != rollbacks for outer, rollbacks in held.outer):
-            log.warning(
-                "%s is discarded, because the session around it was rolled back. %s", held.name, _DISCARD_ADVICE
-            )
-        elif successor is not None:
-            held.outer = [(outer, rollbacks) for outer, rollbacks in held.outer if outer is not successor]
-            _add(successor, held)
+        if held not in use.surrounded:  # Another thread has settled it.
+            continue
+        _take_from_holder(held)
+        _detach(held, use)
+        others = [other for other in held.within if other.is_open and other.session() is not None]
+        if use.committed and use.committed_in is held.scope:
+            # After a commit, an event waits only for writes, or for the real commit if that was a savepoint's.
+            others = [other for other in others if other.managed or sessions.may_have_written(other)]
+        if others:
+            _add(others[0], held)
         else:
-            to_publish.append(held)
-    return _publisher(to_publish)
-
-
-def _first_open_outer(held: HeldOperation) -> SessionUse | None:
-    for outer, _ in held.outer:
-        if outer.is_open and outer.session() is not None:
-            return outer
-    return None
+            _remove(held)
+            free.append(held)
+    return free
 
 
 # Publishing
 
 
 def _publisher(events: list[HeldOperation]) -> Publish:
-    return partial(_publish, events) if events else None
+    def publish() -> None:
+        _publish(events)
+        safety_copies.delete_settled()
+
+    return publish if events or safety_copies.any_settled() else None
 
 
 def _publish(events: list[HeldOperation]) -> None:

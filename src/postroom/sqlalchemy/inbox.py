@@ -16,10 +16,10 @@ from postroom.extend import Transaction, current
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
 
-from . import held_operations
+from . import bare_connections, held_operations
 from .binding import Binding
 from .internals import in_greenlet
-from .sessions import candidates, joining, known_use, use_of
+from .sessions import candidates, joining, use_of
 from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
 from .statements import connected, execute, make_tables, source_of
 
@@ -85,10 +85,10 @@ class SQLAlchemyInbox(SQLInbox):
                 f"{getattr(error, 'orig', error)}"
             ) from error
 
-    def record_at_commit(self, event_id: str) -> bool:
+    def record_at_commit(self, event_id: str, requested_at: float) -> bool:
         def write(transaction: Transaction) -> None:
             self._record_as_cancelled(
-                lambda statement, values, changes: transaction.execute(statement, values), event_id
+                lambda statement, values, changes: transaction.execute(statement, values), event_id, requested_at
             )
 
         uses = candidates(self._binding)
@@ -99,7 +99,7 @@ class SQLAlchemyInbox(SQLInbox):
             held_operations.hold(
                 uses,
                 held_operations.HeldOperation(
-                    name, write, partial(self.record_cancellation, event_id), self._binding
+                    name, write, partial(self.record_cancellation, event_id, requested_at), self._binding
                 ),
             )
         return bool(uses)
@@ -124,6 +124,7 @@ class SQLAlchemyInbox(SQLInbox):
 
     def _with_session(self, shared: SharedTransaction, act: Callable[[], T]) -> T:
         """Calls ``act`` with a new session, which publishes join, and which the bound scoped session returns."""
+        bare_connections.forget(shared.connection)
         is_async = shared.connection.dialect.is_async
         session = shared.session = self._binding.new_async_session() if is_async else self._binding.new_session()
         with ExitStack() as stack:
@@ -134,7 +135,7 @@ class SQLAlchemyInbox(SQLInbox):
             if hasattr(source, "registry"):
                 _substitute(source.registry, session, stack)
             stack.enter_context(joining(session))
-            stack.callback(_discard, _blocking(session))
+            stack.callback(_blocking(session).rollback)
             return act()
 
     def _prepare_commit(self) -> None:
@@ -160,13 +161,6 @@ class SQLAlchemyInbox(SQLInbox):
 def _blocking(session: Any) -> Session:
     sync_session: Session = getattr(session, "sync_session", session)
     return sync_session
-
-
-def _discard(session: Session) -> None:
-    """Rolls back what is not committed, including the events that the session holds outside a transaction."""
-    if (use := known_use(session)) is not None:
-        held_operations.rolled_back(use)
-    session.rollback()
 
 
 def _substitute(registry: Any, session: Any, stack: ExitStack) -> None:

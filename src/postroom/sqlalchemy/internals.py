@@ -6,7 +6,7 @@ session.)
 """
 
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final, TypeVar
@@ -20,58 +20,70 @@ from postroom.base.system.libraries import imported
 
 T = TypeVar("T")
 
-Around = Callable[[Session, Callable[[], None]], None]
-"""Runs in the place of a method of ``Session``. It receives the session, and a function that calls the method."""
+Around = Callable[[Any, Callable[[], Any]], Any]
+"""Runs in the place of a method. It receives the object, and a function that calls the method."""
 
 
-# The life of a session. An event joins a session that has not run a statement yet, and SQLAlchemy has no events for
-# the creation of a session, or for a rollback or a close outside a transaction. A close must also ask the database
-# before the connection is released. Beginning a transaction at the publish would make a later ``session.begin()``
-# fail.
+# The life of a session or a connection. An event joins a session that has not run a statement yet, and SQLAlchemy has
+# no events for the creation of a session, for a rollback or a close outside a transaction, or after the commit of a
+# connection. A rollback and a close must also ask the database first. Beginning a transaction at the publish would
+# make a later ``session.begin()`` fail.
 
 _closing_for: Final[ContextVar[BaseException | None]] = ContextVar("postroom_closing_for", default=None)
 
 
 @cache
-def wrap_sessions(create: Around, roll_back: Around, close: Around) -> None:
-    """Patches ``Session`` so that ``create`` wraps its constructor, ``roll_back`` its ``rollback``, and ``close`` its
-    ``close``, ``reset`` and ``invalidate``. It is idempotent."""
-    methods = {"__init__": create, "rollback": roll_back, "close": close, "reset": close, "invalidate": close}
-    for name, around in methods.items():
-        setattr(Session, name, _wrapped(getattr(Session, name), around))
+def wrap(kind: type, around: Around, *names: str) -> None:
+    """Patches a class so that ``around`` wraps these methods. It is idempotent."""
+    for name in names:
+        setattr(kind, name, _wrapped(getattr(kind, name), around))
 
 
-def _wrapped(method: Callable[..., None], around: Around) -> Callable[..., None]:
+def _wrapped(method: Callable[..., Any], around: Around) -> Callable[..., Any]:
     @wraps(method)
-    def wrapper(self: Session, *arguments: Any, **options: Any) -> None:
-        around(self, lambda: method(self, *arguments, **options))
+    def wrapper(self: Any, *arguments: Any, **options: Any) -> Any:
+        return around(self, lambda: method(self, *arguments, **options))
 
     return wrapper
 
 
 @cache
-def wrap_async_sessions(kind: Any) -> None:
-    """Patches ``kind``, the class ``AsyncSession``, so that ``closing_error`` sees the caller's exception, although
-    such a session closes in another task and on another stack."""
+def pass_exceptions(kind: type, *names: str) -> None:
+    """Patches these async methods so that ``closing_error`` sees their caller's exception, although they do their
+    work on another stack, and perhaps in another task. It is idempotent."""
 
     def passing_the_exception(method: Any) -> Any:
         @wraps(method)
-        async def wrapper(*arguments: Any) -> Any:
-            token = _closing_for.set(closing_error())
+        async def wrapper(*arguments: Any, **options: Any) -> Any:
+            given = [argument for argument in arguments if isinstance(argument, BaseException)]  # to ``__aexit__``
+            token = _closing_for.set(given[0] if given else closing_error())
             try:
-                return await method(*arguments)
+                return await method(*arguments, **options)
             finally:
                 _closing_for.reset(token)
 
         return wrapper
 
-    kind.close = passing_the_exception(kind.close)
-    kind.__aexit__ = passing_the_exception(kind.__aexit__)
+    for name in names:
+        setattr(kind, name, passing_the_exception(getattr(kind, name)))
 
 
 def closing_error() -> BaseException | None:
-    """Returns the exception that is being handled by the code that closes a session."""
+    """Returns the exception that is being handled by the code that ends a transaction."""
     return sys.exception() or _closing_for.get()
+
+
+def is_in_block(connection: Connection) -> bool:
+    """Returns whether the connection is in a ``with`` block of ``begin``, as opposed to having begun implicitly."""
+    return connection._trans_context_manager is not None
+
+
+def savepoints_of(connection: Connection) -> Iterator[Transaction]:
+    """Yields the connection's open savepoints. The public ``get_nested_transaction`` has only the innermost."""
+    savepoint = connection.get_nested_transaction()
+    while savepoint is not None:
+        yield savepoint
+        savepoint = savepoint._previous_nested
 
 
 def binds_of(session: Session) -> Iterable[Engine | Connection]:

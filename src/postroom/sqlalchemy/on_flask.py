@@ -47,6 +47,7 @@ def _tearing_down(app: Any, exc: BaseException | None = None, **_: Any) -> None:
     if isinstance(scope := sessions.scope.get(), _RequestScope):
         sessions.scope.set(scope.outer)
         scope.failed |= exc is not None
+        scope.error = exc
         with suppress(PostroomError):  # it is logged, and Flask must go on to close the session
             scopes.settle(scope, held_operations.scope_ended)
 

@@ -21,27 +21,53 @@ Settle = Callable[[SessionUse], held_operations.Publish]
 
 
 def around_handler(handler: Handler) -> Handler:
-    """Returns a handler that runs in a scope, with sessions of its own."""
+    """Returns a handler that runs in a scope, with sessions of its own. It raises PostroomError if it leaves
+    uncommitted writes."""
 
     def run(attempt: Attempt) -> Any:
-        with blocking_event():
-            return handler(attempt)
+        with blocking_event() as event:
+            result = handler(attempt)
+            for session in event.left_open():
+                event.check(session)
+            event.refuse_lost_writes()
+            return result
 
     async def run_async(attempt: Attempt) -> Any:
-        async with _async_event():
-            return await handler(attempt)
+        async with _async_event() as event:
+            result = await handler(attempt)
+            for session in event.left_open():
+                await call_on_session(session, partial(event.check, session))
+            event.refuse_lost_writes()
+            return result
+
+    return run_async if inspect.iscoroutinefunction(handler) else run
+
+
+def noting_return(handler: Handler) -> Handler:
+    """Returns a handler that sets ``has_returned`` of its event."""
+
+    def note(result: Any) -> Any:
+        if (event := event_sessions.running.get()) is not None:
+            event.has_returned = True
+        return result
+
+    def run(attempt: Attempt) -> Any:
+        return note(handler(attempt))
+
+    async def run_async(attempt: Attempt) -> Any:
+        return note(await handler(attempt))
 
     return run_async if inspect.iscoroutinefunction(handler) else run
 
 
 @contextmanager
-def blocking_event() -> Iterator[None]:
+def blocking_event() -> Iterator[EventSessions]:
     """Gives a blocking handler, or a function of ``on_buried``, a scope and sessions of its own. Afterwards it closes
     the scoped sessions, and after a failure rolls back the transactions that the block has begun."""
     event = EventSessions(SessionScope(is_long=True))
     try:
         with _running(event), blocking_scope(event.scope):
-            yield
+            yield event
     finally:
         if endings := event.end():
             with ExitStack() as stack:
@@ -50,12 +76,12 @@ def blocking_event() -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _async_event() -> AsyncIterator[None]:
+async def _async_event() -> AsyncIterator[EventSessions]:
     event = EventSessions(SessionScope(is_long=True))
     try:
         with _running(event):
             async with async_scope(event.scope):
-                yield
+                yield event
     finally:
         if endings := event.end():
             async with AsyncExitStack() as stack:
@@ -99,8 +125,8 @@ def _entered(scope: SessionScope) -> Iterator[None]:
     token = sessions.scope.set(scope)
     try:
         yield
-    except BaseException:
-        scope.failed = True
+    except BaseException as error:
+        scope.failed, scope.error = True, error
         raise
     finally:
         sessions.scope.reset(token)

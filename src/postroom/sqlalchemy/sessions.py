@@ -5,11 +5,11 @@ entry names its task, and other tasks ignore it. A thread that has inherited the
 for it, and may use every entry. FastAPI runs a blocking dependency in a copy of the context that it then discards, so
 such sessions are also listed in the ``SessionScope`` of their request.
 
-``asyncio.gather(a.aenqueue(), b.aenqueue())`` and ``wait_for`` join the caller's session, but a task with a coroutine
-of the application's does not until it has used that session. A background task of Starlette joins the request's
-session only if that has uncommitted writes, or once the task has used it. A scoped session is joined before its first
-use only in a request or a handler. A publish that cannot join an open transaction takes effect at once, and logs a
-warning.
+A *bystander* is a session of the task that has started this one, a session of another database, or a bare connection.
+It may stay open for long, so a publish joins it only if it was begun explicitly or may have written.
+
+A background task of Starlette joins the request's session only if that has uncommitted writes, or once the task has
+used it. A scoped session is joined before its first use only in a request or a handler.
 """
 
 import asyncio
@@ -22,13 +22,16 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import Struct
+from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
 from postroom.errors import PostroomError, SettingsError
 from postroom.extend import current
 
-from . import unbound_app
+from . import bare_connections, unbound_app
+from .bare_connections import BareTransaction, StandIn
 from .binding import Binding
+from .internals import in_greenlet
 from .writes import Evidence, moments, writes_of
 
 log = logging.getLogger("postroom")
@@ -54,8 +57,8 @@ class SessionUse:
     """A session from its creation, or its first use after ``close``, until it is closed.
 
     ``committed``: it has committed before, most recently in the scope ``committed_in``. ``committer``: the code that
-    is committing it now. ``managed``: Postroom will commit it or roll it back. ``rollbacks`` counts the transactions
-    that ended without a commit, and ``discards`` those of them that may have had writes. ``number`` and ``last_used``
+    is committing it now. ``managed``: Postroom will commit it or roll it back. ``transactions`` counts those that
+    have ended, and ``discards`` those of them that may have lost writes. ``number`` and ``last_used``
     are the moments of its beginning and of its latest use, and ``opener`` and ``user`` are the code that did it."""
 
     def __init__(self, session: Session) -> None:
@@ -69,7 +72,10 @@ class SessionUse:
         self.committed_in: SessionScope | None = None
         self.committer: Caller | None = None
         self.managed = False
-        self.rollbacks = self.discards = 0
+        self.is_rolling_back = False
+        self.transactions = self.discards = 0
+        self.surrounded: dict[Any, None] = {}
+        """The ``HeldOperation`` objects that depend on its transaction, whichever session holds them."""
 
     def touch(self) -> None:
         """Records that the calling code uses the session."""
@@ -87,6 +93,8 @@ class _DelegatedPublish(NamedTuple):
 class _TaskSessionUse(Struct, frozen=True):
     use: SessionUse
     task: _Task | None
+    transactions: int
+    """The session's ``transactions`` at its latest use. A child task inherits only the one that followed."""
 
 
 class SessionScope:
@@ -101,8 +109,12 @@ class SessionScope:
         self.shared: list[SessionUse] = []
         self.holding: dict[SessionUse, Session | None] = {}
         self.failed = False
+        self.error: BaseException | None = None
+        """The exception with which it has failed, if that is known."""
         self.outer = scope.get()
         self.began = next(moments)
+        self.since: int = self.began if self.outer is None else self.outer.since
+        """The moment at which its request or handler began."""
         self.responded: int | None = None
         """The moment at which the response started."""
         self._answered: int | None = None
@@ -157,9 +169,9 @@ _unreachable: Final[weakref.WeakSet[SessionUse]] = weakref.WeakSet()
 
 
 def candidates(binding: Binding) -> list[SessionUse]:
-    """Returns the open sessions of this request, task or handler, beginning with the one that a publish joins. That
-    is the newest, unless it has committed and is idle, or is that of ``once``, which surrounds all others. Raises
-    SettingsError if a session may be out of reach."""
+    """Returns the open sessions of this request, task or handler, and the bystanders, beginning with the one that a
+    publish joins. That is the newest of the bound database, unless it has committed and is idle, or is that of
+    ``once``, which surrounds all others. Raises SettingsError if a session may be out of reach."""
     task = _task()
     current_scope = scope.get()
     chosen = _chosen.get()
@@ -179,41 +191,66 @@ def candidates(binding: Binding) -> list[SessionUse]:
             for use in joinable:
                 use.is_spare = use.number > before_creation
         joinable = joinable or [use for use, session in _open(uses) if binding.may_route_here(session)]
+    bystanders = _bystanders(uses, binding).difference(joinable)
+    joinable += [use for use, session in _open(bystanders) if _is_worth_joining(use, session)]
     # After a rollback an event depends on nothing, although the session's transaction may not have ended yet.
     joinable = [use for use, session in _open(joinable) if use.managed or not writes_of(session).is_rolled_back]
-    return sorted(joinable, key=lambda use: (use.is_spare, _is_idle(use), use.managed, -use.number))
+    foreign = {use for use, session in _open(bystanders) if binding.bind_in(session) is None}
+    return sorted(joinable, key=lambda use: (use.is_spare, _is_idle(use), use in foreign, use.managed, -use.number))
 
 
-def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
-    """Logs a warning if a publish that has found no session is inside a transaction that it cannot join."""
-    if _chosen.get() is not None:
-        return
-    task = _task()
+def _bystanders(own: set[SessionUse], binding: Binding) -> set[SessionUse]:
+    """Returns ``own``, the inherited sessions and the bare connections. A request or a handler inherits nothing from
+    the code that has called it, such as a test."""
     current_scope = scope.get()
-    inherited = {entry.use for entry in _entries.get()}.union(
-        current_scope.shared if current_scope is not None else ()
-    )
-    for use, session in _open(inherited):
-        writes = writes_of(session)
-        if writes.is_rolled_back or (not writes.is_explicit() and writes.evidence is Evidence.ONLY_READS):
-            continue
-        if _of_database({use}, binding):
-            owner = "the code that started this task"
-        elif (
-            task is None
-            or _TaskSessionUse(use, task) in _entries.get()
-            or (current_scope and current_scope.task == task)
-        ):
-            owner = "a session whose engine was not passed to bind()"
-        else:
-            continue
-        log.warning(
-            "%s takes effect at once, outside the open transaction of %s: pass connection=session to join that "
-            "transaction, or outbox=False if this is intended",
-            what,
-            owner,
+    since = -1 if current_scope is None else current_scope.since
+    uses = own.union(() if current_scope is None or _chosen.get() is not None else current_scope.shared)
+    for entry in _entries.get():
+        if entry.transactions == entry.use.transactions and entry.use.last_used > since:
+            uses.add(entry.use)
+    for transaction in bare_connections.in_context():
+        # A test binds its sessions to a connection that it never commits.
+        is_of_test = current().test_relay is not None and (
+            transaction.has_sessions or transaction.mark.connection in binding.connections()
         )
-        return
+        if transaction.began > since and not is_of_test:
+            uses.add(use_of(stand_in_for(transaction)))
+    return uses
+
+
+def _is_worth_joining(use: SessionUse, session: Session) -> bool:
+    writes = writes_of(session)
+    return (writes.is_explicit() or may_have_written(use)) and not writes.is_autocommit()
+
+
+def may_have_written(use: SessionUse) -> bool:
+    """Returns whether a session may have uncommitted writes. It asks the database only about a statement whose
+    effect is unknown, and only if no other task or thread may be using the connection."""
+    if (session := use.session()) is None:
+        return False
+    writes = writes_of(session)
+    if writes.evidence is Evidence.DOUBT:
+        is_async = any(mark.connection.dialect.is_async for mark in writes.marks)
+        if use.user == caller() and (in_greenlet() or not is_async):
+            return writes.would_be_lost()
+    return writes.evidence > Evidence.ONLY_READS
+
+
+def is_bystander(use: SessionUse, binding: Binding) -> bool:
+    """Returns whether one of the ``candidates`` is a bystander."""
+    session = use.session()
+    if session is None or isinstance(session, StandIn) or is_inherited(use):
+        return True
+    return not (_of_database({use}, binding) or binding.may_route_here(session))
+
+
+def is_inherited(use: SessionUse) -> bool:
+    """Returns whether the calling task knows this session only from the task that has started it."""
+    task = _task()
+    tasks = [entry.task for entry in _entries.get() if entry.use is use]
+    if (current_scope := scope.get()) is not None and use in current_scope.shared:
+        tasks.append(current_scope.task)
+    return task is not None and bool(tasks) and task not in tasks
 
 
 def _open(uses: Iterable[SessionUse]) -> list[tuple[SessionUse, Session]]:
@@ -338,6 +375,22 @@ def use_of(session: Session) -> SessionUse:
     return use
 
 
+def stand_in_for(transaction: BareTransaction) -> StandIn:
+    if transaction.stand_in is None:
+        transaction.stand_in = StandIn(transaction.mark.connection)
+        writes_of(transaction.stand_in).marks.append(transaction.mark)
+        use = use_of(transaction.stand_in)
+        use.number = use.last_used = transaction.began
+        use.opener = use.user = transaction.owner
+    return transaction.stand_in
+
+
+def known_bare_use(connection: Connection) -> SessionUse | None:
+    """Returns the ``SessionUse`` of a bare connection's transaction, if a publish has seen it."""
+    transaction = bare_connections.of(connection)
+    return None if transaction is None or transaction.stand_in is None else use_of(transaction.stand_in)
+
+
 def known_use(session: Session) -> SessionUse | None:
     """Returns the session's open ``SessionUse``, without beginning one."""
     use: SessionUse | None = session.info.get(_USE)
@@ -370,12 +423,14 @@ def adopt(is_meant: Callable[[_Task | None, SessionUse], bool], others: Sequence
 def _add_entry(use: SessionUse, task: _Task | None) -> bool:
     """Adds a session to those of this task. Returns False if it is among them already."""
     entries = _entries.get()
+    known = None
     for entry in entries:
         if entry.use is use and entry.task == task:
-            return False
-    open_entries = (entry for entry in entries if entry.use.is_open and entry.use.session())
-    _entries.set((*open_entries, _TaskSessionUse(use, task)))
-    return True
+            known = entry
+    if known is None or known.transactions != use.transactions:
+        others = [entry for entry in entries if entry is not known and entry.use.is_open and entry.use.session()]
+        _entries.set((*others, _TaskSessionUse(use, task, use.transactions)))
+    return known is None
 
 
 def forget_inherited() -> None:

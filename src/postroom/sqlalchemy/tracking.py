@@ -1,20 +1,22 @@
-"""Follows the life of every session, from the first call of ``bind`` on."""
+"""Follows the life of every session and bare connection, from the first call of ``bind`` on."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Final
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, NestedTransaction, RootTransaction, Transaction, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
 from postroom.base.system.libraries import imported
+from postroom.errors import PostroomError
 from postroom.extend import current, wake_after_session
 
-from . import event_sessions, held_operations, internals
+from . import bare_connections, event_sessions, held_operations, internals
+from .bare_connections import StandIn
 from .blocking import call_blocking
-from .sessions import known_use, note, scope
-from .shared_transaction import GuestConnection
-from .writes import Evidence, TransactionMark, count_statements, moments, writes_of
+from .sessions import SessionUse, caller, known_bare_use, known_use, note
+from .writes import Evidence, count_statements, moments, writes_of
 
 _COMMITTED: Final = "postroom.committed"
 _CLOSING: Final = "postroom.closing"
@@ -23,9 +25,19 @@ _CLOSING: Final = "postroom.closing"
 def track_sessions() -> None:
     """Installs the wrappers and listeners that track the use, writes, commit, rollback and close of every session. It
     is idempotent."""
-    internals.wrap_sessions(_create, _roll_back, _close)
+    internals.wrap(Session, _create, "__init__")
+    internals.wrap(Session, _roll_back, "rollback")
+    internals.wrap(Session, _close, "close", "reset", "invalidate")
+    internals.wrap(SessionTransaction, _roll_back_block, "rollback")
+    internals.wrap(Connection, _begin_connection, "begin")
+    internals.wrap(Transaction, _commit_connection, "commit")
+    internals.wrap(Transaction, _roll_back_connection, "rollback")
+    internals.wrap(Transaction, _close_connection, "close")
     if (module := imported("sqlalchemy.ext.asyncio")) is not None:
-        internals.wrap_async_sessions(module.AsyncSession)
+        for kind in (module.AsyncSession, module.AsyncConnection):
+            internals.pass_exceptions(kind, "close", "rollback", "__aexit__")
+        for kind in (module.AsyncSessionTransaction, module.AsyncTransaction):
+            internals.pass_exceptions(kind, "rollback", "__aexit__")
     count_statements()
     _listen()
 
@@ -46,21 +58,51 @@ def _listen() -> None:
 
 def _create(session: Session, create: Callable[[], None]) -> None:
     create()
-    note(session)
+    if not isinstance(session, StandIn):
+        note(session)
+        if isinstance(session.bind, Connection) and (bare := bare_connections.of(session.bind)) is not None:
+            bare.has_sessions = True
 
 
 def _roll_back(session: Session, roll_back: Callable[[], None]) -> None:
-    if (use := known_use(session)) is not None:
+    use = known_use(session)
+    if use is not None:
         note(session)
-        if session.in_transaction():
-            # Other tasks may publish while the database rolls back.
-            writes = writes_of(session)
-            use.discards += writes.evidence > Evidence.ONLY_READS
-            writes.is_rolled_back = True
-        else:
-            held_operations.rolled_back(use)
-            use.rollbacks += 1
-    roll_back()
+    _undo(use, roll_back)
+
+
+def _roll_back_block(transaction: SessionTransaction, roll_back: Callable[[], None]) -> None:
+    """Surrounds the rollback of a ``begin()`` or a savepoint. That of a failed flush is left out, because the
+    application has yet to end the transaction."""
+    is_of_flush = transaction.parent is not None and not transaction.nested
+    use = None if is_of_flush else known_use(transaction.session)
+    _undo(use, roll_back, transaction if transaction.nested else None)
+
+
+def _undo(use: SessionUse | None, roll_back: Callable[[], None], savepoint: object = None) -> None:
+    """Discards the events that depend on a rollback, and afterwards publishes those that report its cause."""
+    if use is None or use.is_rolling_back:
+        roll_back()
+        return
+    reports = held_operations.before_rollback(use, internals.closing_error(), savepoint)
+    if savepoint is None and (session := use.session()) is not None and session.in_transaction():
+        # Other tasks may publish while the database rolls back.
+        writes = writes_of(session)
+        use.discards += writes.evidence > Evidence.ONLY_READS
+        writes.is_rolled_back = True
+    try:
+        use.is_rolling_back = True
+        roll_back()
+    finally:
+        use.is_rolling_back = False
+        with suppress(PostroomError):  # It is logged, and must not hide the cause of the rollback.
+            _publish(reports)
+
+
+def _publish(publish: held_operations.Publish) -> None:
+    if publish is not None:
+        call_blocking(publish)
+        current().workers.after_enqueue()
 
 
 def _close(session: Session, close: Callable[[], None]) -> None:
@@ -73,6 +115,7 @@ def _close(session: Session, close: Callable[[], None]) -> None:
     try:
         try:
             use.discards += session.in_transaction() and writes_of(session).evidence > Evidence.ONLY_READS
+            event_sessions.note_close(session)
             publish = held_operations.closed(use, error)
         except BaseException:  # the task was cancelled while it asked the database
             publish = held_operations.closed(use, error, may_ask=False)
@@ -81,9 +124,7 @@ def _close(session: Session, close: Callable[[], None]) -> None:
             close()
     finally:
         session.info.pop(_CLOSING, None)
-        if publish is not None:
-            call_blocking(publish)
-            current().workers.after_enqueue()
+        _publish(publish)
 
 
 def _transaction_created(session: Session, transaction: SessionTransaction) -> None:
@@ -97,9 +138,12 @@ def _transaction_created(session: Session, transaction: SessionTransaction) -> N
 
 def _connection_taken(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if transaction.parent is None:
-        writes_of(session).begin(
-            TransactionMark(connection, connection.has_written if isinstance(connection, GuestConnection) else None)
-        )
+        writes = writes_of(session)
+        writes.begin(bare_connections.mark_of(connection))
+        if (bare := bare_connections.of(connection)) is not None:
+            bare.has_sessions = True
+            if bare.began > writes.began:  # The session has begun it.
+                bare_connections.forget(connection)
 
 
 def _added(session: Session, instance: object) -> None:
@@ -134,15 +178,13 @@ def _after_rollback(session: Session) -> None:
 
 
 def _after_soft_rollback(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.nested and (use := known_use(session)) is not None:
-        held_operations.rolled_back(use, transaction)
+    if transaction.nested:
         writes_of(session).undo_savepoint(transaction)
 
 
 def _after_transaction(session: Session, transaction: SessionTransaction) -> None:
-    """Updates a session's ``SessionUse`` when its outermost transaction ends. After a commit it publishes the events
-    that are still held, and after a rollback it discards them. SQLAlchemy calls this even if the rollback has
-    failed."""
+    """Updates a session's ``SessionUse`` when its outermost transaction ends. It then releases the events that are
+    still held. SQLAlchemy calls this even if a rollback has failed."""
     if transaction.parent is not None:
         return
     is_committed = session.info.pop(_COMMITTED, False)
@@ -150,16 +192,77 @@ def _after_transaction(session: Session, transaction: SessionTransaction) -> Non
     use = closing or known_use(session)
     writes = writes_of(session)
     may_have_written = not is_committed and writes.evidence > Evidence.ONLY_READS
+    if use is not None and not (is_committed or closing) and (use.managed or not writes.is_rolled_back):
+        held_operations.before_rollback(use, None)  # These events have joined it since, or it was not announced.
     writes.end()
     if use is None:
         return
     use.committer = None
     use.discards += may_have_written
-    use.rollbacks += may_have_written or not (is_committed or closing)
+    use.transactions += 1
+    publish = None
     if is_committed:
-        use.committed, use.committed_in = True, scope.get()
         wake_after_session(session)  # so that the remaining events do not overtake those in the outbox
-        if (publish := held_operations.committed(use)) is not None:
-            call_blocking(publish)
+        publish = held_operations.committed(use)
     elif not closing:
-        held_operations.rolled_back(use)
+        publish = held_operations.ended(use)
+    if publish is not None:
+        call_blocking(publish)
+
+
+# Bare connections
+
+
+def _begin_connection(connection: Connection, begin: Callable[[], RootTransaction]) -> RootTransaction:
+    transaction = begin()
+    bare_connections.begin(connection, caller())
+    return transaction
+
+
+def _commit_connection(transaction: Transaction, commit: Callable[[], None]) -> None:
+    connection = transaction.connection
+    if transaction is not connection.get_transaction():
+        commit()
+        return
+    use = known_bare_use(connection)
+    if use is None or (session := use.session()) is None:
+        commit()
+        bare_connections.forget(connection)
+        return
+    use.committer = caller()
+    held_operations.before_commit(session, use)
+    try:
+        commit()
+    except BaseException:
+        _roll_back_connection(transaction, lambda: None)
+        raise
+    bare_connections.forget(connection)
+    use.is_open = False
+    wake_after_session(session)
+    if (publish := held_operations.committed(use)) is not None:
+        call_blocking(publish)
+
+
+def _roll_back_connection(transaction: Transaction, roll_back: Callable[[], None]) -> None:
+    connection = transaction.connection
+    is_savepoint = isinstance(transaction, NestedTransaction)
+    is_root = transaction is connection.get_transaction()
+    use = known_bare_use(connection) if is_root or is_savepoint else None
+    try:
+        _undo(use, roll_back, transaction if is_savepoint else None)
+    finally:
+        if is_root:
+            bare_connections.forget(connection)
+        if is_root and use is not None:
+            use.is_open = False
+            _publish(held_operations.ended(use))
+
+
+def _close_connection(transaction: Transaction, close: Callable[[], None]) -> None:
+    connection = transaction.connection
+    use = known_bare_use(connection) if transaction is connection.get_transaction() else None
+    if use is None or (session := use.session()) is None:
+        _roll_back_connection(transaction, close)
+        return
+    bare_connections.forget(connection)
+    _close(session, close)

@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 from postroom.base.databases.connections import is_in_transaction
 from postroom.base.databases.dialect import OWN_STATEMENT
 
-from .internals import in_greenlet, run_in_greenlet
+from .internals import in_greenlet, is_autocommit, is_in_block, run_in_greenlet
 
 BOOKKEEPING: Final = {OWN_STATEMENT: "bookkeeping"}
 """The execution options of statements for the inbox and the results, which do not count as writes."""
@@ -235,6 +235,15 @@ class Writes:
             return True
         return self.are_in_database()
 
+    def would_be_lost(self) -> bool:
+        """Returns whether a rollback would undo anything. If the database does not answer, ``evidence`` decides."""
+        answer = self.exist()
+        return self.evidence > Evidence.ONLY_READS if answer is None else answer
+
+    def is_autocommit(self) -> bool:
+        connections = [mark.connection for mark in self.marks]
+        return bool(connections) and all(not each.closed and is_autocommit(each) for each in connections)
+
     def are_in_database(self) -> bool | None:
         answers = {mark.has_written() for mark in self.marks}
         return None if None in answers else self.has_events or True in answers
@@ -259,7 +268,9 @@ class Writes:
         """Returns whether the application has begun the transaction explicitly."""
         session = self._session()
         transaction = None if session is None else session.get_nested_transaction() or session.get_transaction()
-        return transaction is not None and transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
+        if transaction is None:  # Only the stand-in of a bare connection has a mark then.
+            return any(is_in_block(mark.connection) for mark in self.marks)
+        return transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
 
     def _are_pending(self) -> bool:
         session = self._session()
