@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from testbed.waiting import eventually
+from testbed.waiting import TIMEOUT, eventually
 
 from .without_redis import BROKERS, Site
 
@@ -222,7 +222,6 @@ def test_sentry_that_is_initialized_in_beat_init_gets_its_check_ins(site: Site) 
         @signals.beat_init.connect
         def monitor(sender, **_):
             note(f"beat_init {list(sender.scheduler.schedule)}")
-            sender.scheduler.add(name="added", task="tasks.same", schedule=60)
             integration = CeleryIntegration(monitor_beat_tasks=True)
             sentry_sdk.init(
                 "http://key@127.0.0.1/1",
@@ -236,8 +235,51 @@ def test_sentry_that_is_initialized_in_beat_init_gets_its_check_ins(site: Site) 
     site.command("schedule", "run", "celery-beat.rare")
     site.consume("-Q", "celery", "-c", "2")
     eventually(lambda: "rare ok" in site.notes())
-    assert "which has no effect under Postroom: added" in site.stop()
+    site.stop()
     assert site.notes() == ["beat_init ['rare']", "rare in_progress", "rare ok"]
+
+
+@pytest.mark.slow
+def test_a_worker_refuses_an_entry_that_is_added_in_beat_init(site: Site) -> None:
+    site.write("""
+        @signals.beat_init.connect
+        def add(sender, **_):
+            sender.scheduler.add(name="added", task="tasks.same", schedule=60)
+
+        app.conf.beat_schedule = {"rare": {"task": "tasks.same", "schedule": 300 * 86400, "args": [1]}}
+    """)
+    assert site.consume().wait(TIMEOUT) != 0
+    assert "has added or removed these schedule entries: added" in site.stop()
+
+
+@pytest.mark.parametrize("zone", ["ZoneInfo('America/New_York')", "timezone(timedelta(hours=-3))", "UTC"])
+def test_a_crontab_with_a_nowfun_is_due_when_celery_says(site: Site, zone: str) -> None:
+    site.write(f"""
+        from datetime import UTC, datetime, timedelta, timezone
+        from zoneinfo import ZoneInfo
+        from celery.schedules import crontab
+        app.conf.timezone = "Asia/Kolkata"
+        morning = crontab(minute=0, hour=7, nowfun=lambda: datetime.now({zone}), app=app)
+        app.conf.beat_schedule = {{"morning": {{"task": "tasks.same", "schedule": morning}}}}
+    """)
+    site.client("""
+        import time_machine
+        from postroom.core.queues import registry
+        from postroom.core.runtime.runtime import current
+        with time_machine.travel(now := datetime(2027, 1, 1, tzinfo=UTC), tick=False):
+            current().extensions.load_integrations()
+            due = registry.find_assignment("celery-beat.morning").schedule.after(now)
+            assert due == now + morning.remaining_estimate(morning.now()), due
+    """)
+
+
+def test_entries_run_although_django_celery_beat_is_installed(site: Site) -> None:
+    site.write("""
+        import sys, types
+        sys.modules["django_celery_beat.models"] = types.ModuleType("django_celery_beat.models")
+        app.conf.beat_schedule = {"hourly": {"task": "tasks.same", "schedule": 3600}}
+    """)
+    assert "celery-beat.hourly" in site.command("schedule", "list")
 
 
 def test_a_failed_publish_is_retried_and_only_a_late_crontab_is_skipped(site: Site) -> None:

@@ -1,6 +1,7 @@
 """A Django project in one file, which ``test_transactions.py`` runs. It ends with an error if an assertion fails."""
 
 import asyncio
+import logging
 import os
 from contextlib import suppress
 
@@ -83,6 +84,11 @@ def failing():
     raise KeyError
 
 
+class Chat(logging.Handler):
+    def emit(self, entry):
+        record.delay(entry.getMessage())
+
+
 def drain():
     """Runs the waiting tasks, and returns the words that were recorded since the last call."""
     room.drain()
@@ -108,6 +114,45 @@ with open_room() as room:
         joining_singleton.delay("rolled back")
         raise KeyError
     assert drain() == ["once", "singleton"]
+
+    logging.getLogger("shop").addHandler(Chat())
+    with suppress(KeyError), transaction.atomic():
+        try:
+            raise ValueError
+        except ValueError:
+            record.delay("about another exception")
+        try:
+            raise ConnectionError
+        except ConnectionError as error:
+            logging.getLogger("shop").exception("logged")
+            record.delay("reported")
+            record.apply_async(["rolled back"], outbox=True)
+            assert drain() == ["logged"]
+            raise KeyError from error
+    assert drain() == ["reported"]
+
+    with transaction.atomic():
+        with suppress(KeyError), transaction.atomic():
+            try:
+                raise KeyError
+            except KeyError:
+                record.delay("savepoint")
+                raise
+        try:
+            raise KeyError
+        except KeyError:
+            record.delay("recovered")
+        assert drain() == ["savepoint"]
+    assert drain() == ["recovered"]
+
+    with transaction.atomic():
+        try:
+            raise KeyError
+        except KeyError:
+            record.delay("handled")
+            transaction.set_rollback(True)
+            record.delay("doomed")
+    assert drain() == ["doomed", "handled"]
 
     with transaction.atomic():
         result = record.delay("committed")

@@ -1,17 +1,19 @@
 """Runs ``beat_schedule`` without ``celery beat``. Each entry has a scheduled queue, whose handler publishes its task.
 
-A team may keep ``celery beat``, and no entry must then run twice. If the project has a scheduler of its own, such as
-that of django-celery-beat, Postroom leaves all entries to it, because they can be edited there. Otherwise a handler
-drops what ``celery beat`` sends for the entries that Postroom runs.
+A team may keep ``celery beat``, and no entry must then run twice. If ``beat_scheduler`` names another scheduler, such
+as that of django-celery-beat, Postroom leaves all entries to it, because they can be edited there. Otherwise a
+handler drops what ``celery beat`` sends for the entries that Postroom runs.
 """
 
 import hashlib
 import logging
 import re
 import sys
+import time
 import uuid
 from collections.abc import Collection, Mapping, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
+from datetime import timezone as datetime_timezone
 from numbers import Number
 from typing import Any, Final
 
@@ -54,12 +56,13 @@ SENT_BY_BEAT: Final = "celery_beat_task"
 
 _SENT_BY_BEAT: Final = SENT_BY_BEAT.encode()
 _DEFAULT_SCHEDULER: Final = "celery.beat.PersistentScheduler"
+_MAX_CLOCK_DIFFERENCE: Final = 60.0
 
 
 def install(app: Celery) -> None:
     """Installs the extension ``Beat``, which declares a queue and a handler for each entry, if the application has
     entries or a scheduler of its own. The application must be finalized."""
-    if app.conf.beat_schedule or _own_scheduler(app) or default_entries(app):
+    if app.conf.beat_schedule or _own_scheduler(app) or _has_stored_entries() or default_entries(app):
         current().extensions.install(Beat(app), outermost=True)
 
 
@@ -123,7 +126,8 @@ class Beat(Extension):
         self._entries[name] = fields
 
     def before_serving(self, queues: Sequence[str]) -> None:
-        """Sends ``beat_init`` if this consumer runs entries, and warns if a receiver adds or removes any."""
+        """Sends ``beat_init`` if this consumer runs entries. Raises DeclarationError if a receiver adds or
+        removes any."""
         is_serving = any(queue.startswith((CELERY_PREFIX, BEAT_PREFIX)) for queue in queues)
         if not (is_serving and self._entries and signals.beat_init.receivers):
             return
@@ -132,10 +136,9 @@ class Beat(Extension):
         service.scheduler.update_from_dict(self._entries)
         signals.beat_init.send(sender=service)
         if changed := service.scheduler.schedule.keys() ^ self._entries.keys():
-            log.warning(
-                "a receiver of beat_init has added or removed these schedule entries, which has no effect under "
-                "Postroom: %s. Change beat_schedule instead",
-                ", ".join(sorted(changed)),
+            raise DeclarationError(
+                f"a receiver of beat_init has added or removed these schedule entries: {', '.join(sorted(changed))}. "
+                "Workers cannot follow that, so change beat_schedule instead"
             )
 
     def check(self, queue: str) -> None:
@@ -152,6 +155,10 @@ class Beat(Extension):
         without a broker, as for Django's checks, because a project may well keep ``celery beat``."""
         if broker is None:
             return []
+        if _has_stored_entries() and not _own_scheduler(self._app):
+            message = "the workers run beat_schedule, but not the entries that are stored only in its tables"
+            remedy = "if you have such entries, set beat_scheduler to its scheduler, and keep beat running"
+            return [*self._findings, Finding.warning("django_celery_beat", message, remedy)]
         return self._findings or [Finding.ok("beat_schedule", "the workers run it, so `celery beat` is not needed")]
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
@@ -178,19 +185,18 @@ class Beat(Extension):
 
 
 def _own_scheduler(app: Celery) -> str | None:
-    """Returns why the project seems to have a scheduler of its own, or None. An installed django-celery-beat counts,
-    because often only the flag -S of beat names its scheduler."""
+    """Returns why the project has a scheduler of its own, or None."""
     scheduler = app.conf.beat_scheduler
-    if str(scheduler).replace(":", ".") != _DEFAULT_SCHEDULER:
-        return f"beat_scheduler is {scheduler!r}"
-    if "django_celery_beat.models" in sys.modules:
-        return "django_celery_beat is in INSTALLED_APPS"
-    return None
+    return None if str(scheduler).replace(":", ".") == _DEFAULT_SCHEDULER else f"beat_scheduler is {scheduler!r}"
+
+
+def _has_stored_entries() -> bool:
+    return "django_celery_beat.models" in sys.modules
 
 
 def _schedule(app: Celery, entry: Mapping[str, Any]) -> ScheduleTimes:
     """Returns an entry's interval or crontab as a ``ScheduleTimes``. Raises DeclarationError for any other kind of
-    schedule, and for a crontab with a ``nowfun``."""
+    schedule."""
     when: Any = entry.get("schedule")
     if _is_schedule(when):
         when = schedules.maybe_schedule(when, app=app)
@@ -198,8 +204,6 @@ def _schedule(app: Celery, entry: Mapping[str, Any]) -> ScheduleTimes:
         return parse_schedule(when.run_every, "latest")
     if type(when) is not schedules.crontab:
         raise DeclarationError(f"{when!r} is neither a crontab nor an interval")
-    if when.nowfun is not None:
-        raise DeclarationError("its crontab has a nowfun")
     minute = _format_cron_field(when.minute, possible=60)
     hour = _format_cron_field(when.hour, possible=24)
     day_of_month = _format_cron_field(when.day_of_month, possible=31)
@@ -209,8 +213,20 @@ def _schedule(app: Celery, entry: Mapping[str, Any]) -> ScheduleTimes:
     if day_of_month != "*" and day_of_week != "*":  # Celery requires both days to match, and cron only one of them.
         day_of_week = "*"
         weekdays = tuple(sorted(when.day_of_week))
+    timezone = str(app.timezone) if when.nowfun is None else _timezone_of(when)
     cron = f"{minute} {hour} {day_of_month} {month} {day_of_week}"
-    return parse_schedule(ScheduleTimes(cron=cron, timezone=str(app.timezone), weekdays=weekdays), "latest")
+    return parse_schedule(ScheduleTimes(cron=cron, timezone=timezone, weekdays=weekdays), "latest")
+
+
+def _timezone_of(crontab: schedules.crontab) -> str:
+    """Returns the time zone in which Celery reads a crontab with a ``nowfun``: that of the function's result, or in
+    newer versions the application's. Raises DeclarationError if the function shifts the clock."""
+    now: datetime = crontab.remaining_delta(crontab.now())[2]
+    if abs(now.timestamp() - time.time()) > _MAX_CLOCK_DIFFERENCE:
+        raise DeclarationError("the nowfun of its crontab does not return the present time")
+    zone = now.tzinfo
+    hours, rest = divmod(now.utcoffset() or timedelta(), timedelta(hours=1))
+    return f"Etc/GMT{-hours:+d}" if isinstance(zone, datetime_timezone) and not rest else str(zone)
 
 
 def _is_schedule(when: object) -> bool:

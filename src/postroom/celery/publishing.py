@@ -13,6 +13,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from postroom.base.system import time_of_day
 from postroom.base.system.annotations import signature
+from postroom.base.system.application_log import record_being_logged
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.hidden_arguments import REPRESENTATIONS
 from postroom.base.wire.plain_secrets import refuse_secrets, secret_parameters
@@ -46,7 +47,9 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     if eta and time_of_day.is_advanced() and not _has_countdown():
         time_of_day.warn_if_advanced(route.name, "eta=")
     joins = outbox and current().database is not None and _joins(task, headers, properties)
-    transactions.send_task(route.name, event, delay_in_seconds(route, delay), joins=joins)
+    # With ``outbox=True``, a task shares the fate of its transaction even if it reports a failure.
+    reported = sys.exception() if _outbox_option(task, properties) is None else None
+    transactions.send_task(route.name, event, delay_in_seconds(route, delay), joins=joins, reported=reported)
 
 
 def _inherited_representations(task_id: str) -> dict[str, str]:
@@ -75,12 +78,19 @@ def _has_countdown() -> bool:
 
 
 def _joins(task: object, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:
-    """Returns whether a publish joins the open transaction. It does unless the call or the task opts out, or it is
-    a follow-up."""
+    """Returns whether a publish joins the open transaction. It does unless the call or the task opts out, it is a
+    follow-up, or it comes from a logging handler."""
     if _is_follow_up(headers):
         return False
-    outbox_option = properties.get("outbox")
-    return joins_by_default(task) if outbox_option is None else bool(outbox_option)
+    if (outbox_option := _outbox_option(task, properties)) is not None:
+        return bool(outbox_option)
+    return joins_by_default(task) and record_being_logged() is None
+
+
+def _outbox_option(task: object, properties: Mapping[str, Any]) -> object:
+    """Returns the option ``outbox`` of the call, or else of the task, or None."""
+    option = properties.get("outbox")
+    return getattr(task, "outbox", None) if option is None else option
 
 
 def _is_follow_up(headers: Mapping[str, Any]) -> bool:

@@ -26,7 +26,7 @@ from postroom.base.system.windows import register_at_fork
 from postroom.base.wire.headers import CRASHES
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, SettingsError
 from postroom.extend import Attempt, Broker, DecodedEntry, Extension, Handler, TypedStream, broker, current, settings
 
 from . import endings
@@ -38,7 +38,7 @@ STREAM: Final = "celery-revoked.stream"
 STAND_IN: Final = "celery-revoked"  # the header of an event that only announces a revoked task
 REMEMBERED_FOR: Final = 86400.0
 MAX_REMEMBERED: Final = 100_000  # ids and stamps
-CATCH_UP_TIMEOUT: Final = 10.0  # seconds that an executor's first task waits for the earlier revocations
+CATCH_UP_TIMEOUT: Final = 10.0  # seconds between the warnings that a task waits for the earlier revocations
 RETRY_INTERVAL: Final = 2.0
 
 Key = str | tuple[str, str]
@@ -116,10 +116,9 @@ class _RevocationState:
             self._caught_up.set()
 
     def has(self, attempt: Attempt) -> bool:
-        if not self._caught_up.is_set() and not self._caught_up.wait(CATCH_UP_TIMEOUT):
-            self._caught_up.set()
+        while not self._caught_up.is_set() and not self._caught_up.wait(CATCH_UP_TIMEOUT):
             log.warning(
-                "the list of revoked tasks (the stream %s) cannot be read, so revoked tasks may run. Postroom keeps "
+                "tasks wait, because the list of revoked tasks (the stream %s) cannot be read. Postroom keeps "
                 "trying. Check the connection to the broker",
                 STREAM,
             )
@@ -146,8 +145,12 @@ class _RevocationState:
                 await TypedStream(self._broker, STREAM, Revocation).follow(
                     self._on_record, REMEMBERED_FOR, self._caught_up.set
                 )
-            except BrokerError as error:
+            except (BrokerError, SettingsError) as error:
                 log.debug("the stream %s cannot be read: %s", STREAM, error)
+                if isinstance(error, BrokerError) and error.permanent and not self._caught_up.is_set():
+                    # An account with least privilege cannot create the stream, and nothing is revoked without one.
+                    self._caught_up.set()
+                    log.warning("the broker refuses the stream %s, which revoke() needs: %s", STREAM, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
     def _on_record(self, record: DecodedEntry[Revocation]) -> None:

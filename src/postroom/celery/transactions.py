@@ -1,5 +1,6 @@
 """Sends a task through the transaction of Django or SQLAlchemy, and remembers its body until the commit."""
 
+from functools import partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -11,15 +12,25 @@ _bodies: Final[WeakKeyDictionary[UncommittedPublish, bytes]] = WeakKeyDictionary
 """The tasks that wait for a commit. An entry ends with its transaction."""
 
 
-def send_task(queue: str, event: Message, delay: float, joins: bool) -> None:
+def send_task(queue: str, event: Message, delay: float, joins: bool, reported: BaseException | None = None) -> None:
     """Publishes a task's event. With ``joins``, it is part of the open transaction, and its body is kept for
-    ``uncommitted_task`` until that ends."""
-    if joins and _is_django():
+    ``uncommitted_task`` until that ends. If the exception ``reported`` rolls it back, the task is published then."""
+    send_at_once = partial(send_messages, queue, [event], delay, outbox=False)
+    if not joins:
+        send_at_once()
+        return
+    if not _is_django():
+        send_messages(queue, [event], delay)
+    elif reported is None:
         _send_in_django(queue, event, delay)
     else:
-        send_messages(queue, [event], delay, outbox=joins, using=None, connection=None)
-    if joins and (waiting := uncommitted(event.id)) is not None:
+        from .django_reports import send_report
+
+        send_report(partial(_send_in_django, queue, event, delay), send_at_once, reported)
+    if (waiting := uncommitted(event.id)) is not None:
         _bodies[waiting] = event.body
+        if reported is not None and (held := imported("postroom.sqlalchemy.held_operations")) is not None:
+            held.keep_despite(waiting, reported)
 
 
 def uncommitted_task(task_id: str) -> tuple[str, bytes] | None:
@@ -29,15 +40,13 @@ def uncommitted_task(task_id: str) -> tuple[str, bytes] | None:
 
 
 def _send_in_django(queue: str, event: Message, delay: float) -> None:
-    """Publishes the event in the first open transaction of Django whose database has an outbox, or else at once. A
+    """Publishes the event in Django's open transactions if one of their databases has an outbox, or else at once. A
     transaction without an outbox, as on a replica, is ignored, because Celery's callers expect no error there."""
     from postroom.django.outbox import transactions
 
     open_, with_outbox = transactions()
-    joined = with_outbox[0] if with_outbox else None
-    send_messages(
-        queue, [event], delay, outbox=bool(with_outbox or not open_), using=joined and joined.alias, connection=None
-    )
+    using = with_outbox[0].alias if with_outbox and with_outbox[0] is not open_[0] else None
+    send_messages(queue, [event], delay, outbox=bool(with_outbox or not open_), using=using)
 
 
 def _is_django() -> bool:

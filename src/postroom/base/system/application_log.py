@@ -3,6 +3,7 @@
 import logging
 import sys
 from collections.abc import Iterator, Mapping
+from traceback import walk_stack
 from typing import Final
 
 _UNUSED_LOGGER: Final = logging.getLogger("postroom.unused")
@@ -17,6 +18,15 @@ def restore_own_loggers() -> None:
     for name, logger in list(logging.root.manager.loggerDict.items()):
         if isinstance(logger, logging.Logger) and name.partition(".")[0] == "postroom":
             logger.disabled = False
+
+
+def record_being_logged() -> logging.LogRecord | None:
+    """Returns the record if the caller is a logging handler, such as Django's for ``ADMINS``."""
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "handle" and isinstance(frame.f_locals.get("self"), logging.Handler):
+            record: logging.LogRecord | None = frame.f_locals.get("record")
+            return record
+    return None
 
 
 def log_to_application(name: str, level: int, text: str, traceback: str, fields: Mapping[str, object]) -> None:
