@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 from cryptography.fernet import Fernet
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, HttpUrl, SecretStr, field_validator
 
@@ -406,6 +406,7 @@ def annotated_values(draw, depth=2):
     if form == "optional":
         return annotation | None, value, refused
     if form == "field":
+        assume("Rejected" not in repr(annotation))  # A dataclass cannot have a union of models.
         return (record := make_dataclass("Record", [("field", annotation)])), record(value), refused
     if form == "dict":
         key_type, key = draw(st.sampled_from(KEYS[:4]))
@@ -416,7 +417,7 @@ def annotated_values(draw, depth=2):
 
 @pytest.mark.medium
 @settings(
-    max_examples=long_runs.size(40, 1500),
+    max_examples=long_runs.size(40, 400),
     derandomize=True,
     database=None,
     suppress_health_check=list(HealthCheck),

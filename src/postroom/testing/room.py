@@ -69,8 +69,7 @@ class LiveOutcome(Struct, frozen=True):
 
 class _PublishedEvent(NamedTuple):
     queue: str
-    job: str
-    body: bytes
+    message: Message
 
 
 class PostroomFixture:
@@ -126,13 +125,11 @@ class PostroomFixture:
         definition: Any = getattr(queue, registry.DEFINITION, None)
         if hasattr(definition, "calls_among"):
             self._commit()
-            return list(definition.calls_among((event.queue, event.body) for event in self._published))
+            return list(definition.calls_among((event.queue, event.message.body) for event in self._published))
         route = registry.find_route(queue)
         self._commit()
-        bodies = (
-            event.body for event in self._published if event.queue == route.name and route.job in ("", event.job)
-        )
-        return list(map(route.codec.decode, bodies))
+        messages = [event.message for event in self._published if event.queue == route.name]
+        return [route.decode(message) for message in messages if route.job in ("", name_of(message.headers))]
 
     def live_events(self) -> list[LiveEvent]:
         """Returns this test's live events, in order. First simulates the commit, as ``published`` does.
@@ -270,9 +267,7 @@ class PostroomFixture:
             self._revoked += [user for message in messages if isinstance(user := parse(message.body), str)]
         elif queue != CONTROLS:  # the events that resume a flow are Postroom's own
             self._published += [
-                _PublishedEvent(queue, name_of(message.headers), message.body)
-                for message in messages
-                if RUNNER not in message.headers
+                _PublishedEvent(queue, message) for message in messages if RUNNER not in message.headers
             ]
 
     def _close(self) -> None:

@@ -409,14 +409,14 @@ def test_a_result_is_converted_to_the_class_that_its_function_declares(postroom)
     assert replay_step(Approved, Rejected(by="ada")) == Approved(by="ada")
 
 
-def test_thousands_of_untyped_rows_keep_their_types_and_a_plain_body(postroom):
+def test_thousands_of_untyped_rows_keep_their_types(postroom):
     rows = [
         {"id": number, "at": REPEATED_HOUR, "price": Decimal(number) if number % 3 else None}
         for number in range(2000)
     ]
     echo = declare_echo(Any)
     assert repr(echo.result(echo.enqueue(rows))) == repr(rows)
-    assert postroom.published(echo)[0].keys() == {"value"}
+    assert postroom.published(echo) == [{"value": rows}]
 
 
 def test_a_validator_that_reads_a_coarse_clock_is_not_refused(postroom):

@@ -10,8 +10,13 @@ from msgspec import Struct
 from postroom.errors import WrongPayload
 
 from . import headers as h
-from .message import MAX_HEADER_TEXT_BYTES, Headers
+from .codec import parse
+from .message import MAX_HEADER_TEXT_BYTES, Headers, Message
 from .records import is_pydantic
+
+SHAPES: Final = "postroom-shapes"
+"""The field for the types of a job's arguments, if they are too many for a header or a flow sends them. It is no
+argument itself."""
 
 MAX_MODEL_DEPTH: Final = 5
 """How many levels of nested models are searched for unset fields."""
@@ -23,7 +28,7 @@ class CallDetails(Struct, frozen=True, omit_defaults=True):
     unset: dict[str, list[str]] = {}
     """The fields that a pydantic model was not given, by the model's dotted path."""
     types: Any = None
-    """The note of ``round_trip/restoring.py`` for the payload, if it needs one."""
+    """The note of ``restoring`` for the payload, if it needs one, or ``SHAPES`` if that field has it."""
 
     def unset_fields(self, arguments: Mapping[str, Any]) -> None:
         """Makes the decoded models forget these fields, as ``model_dump(exclude_unset=True)`` expects."""
@@ -55,6 +60,12 @@ def details_header(queue: str, arguments: Mapping[str, Any], positional: int, ty
 
 def details_in(headers: Headers) -> CallDetails:
     return _decode(h.text(headers, h.CALL_DETAILS) or "{}")
+
+
+def types_of(event: Message) -> Any:
+    """Returns the note of the types in an event's payload, if any."""
+    note = details_in(event.headers).types
+    return parse(event.body).get(SHAPES, {}) if note == SHAPES else note
 
 
 def _models_in(values: Iterable[tuple[str, Any]], prefix: str = "") -> Iterator[tuple[str, Any]]:

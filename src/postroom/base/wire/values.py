@@ -368,7 +368,8 @@ def shape_of(value: Any) -> Any:
 
 
 def _scalar_name(value: Any) -> str | None:
-    name = "int" if isinstance(value, int) else scalar_name(type(value))
+    cls: Any = type(value)
+    name = "int" if isinstance(value, int) else scalar_name(cls)
     return _NAMES_IN_SHAPES.get(name or "", name)
 
 

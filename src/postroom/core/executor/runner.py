@@ -276,7 +276,7 @@ class QueueRunner:
         if h.VERSION in headers and h.number(headers, h.VERSION, 1) > assignment.route.version:
             raise Undecodable(newer_code_reason(headers, assignment.route.version), FailureKind.NEWER)
         try:
-            return assignment.decode(item, self.clock)
+            return assignment.decode(item)
         except BadBody as error:
             raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 

@@ -130,7 +130,8 @@ def new_message(
     ``headers`` are not validated, so they may be Postroom's own. A priority that the queue lacks becomes the
     nearest that it has."""
     options = PublishOptions(event_id=event_id, name=name, priority=nearest_priority(route, priority))
-    return message_of(route, Content(route.encode(payload), headers or {}), options)
+    content = route.content(payload)
+    return message_of(route, Content(content.body, (headers or {}) | content.headers), options)
 
 
 def content_of_json(route: Route[Any], data: Any, original: Headers | None = None) -> Content:

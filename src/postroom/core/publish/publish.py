@@ -112,7 +112,7 @@ def queue_json_publish(
         using=using,
         connection=connection,
     )
-    message = message_of(route, Content(route.encode(payload)), options)
+    message = message_of(route, route.content(payload), options)
     send(route, [message], options)
     return message.id
 
@@ -156,7 +156,7 @@ async def aqueue_json_publish(
         outbox=outbox,
         connection=connection,
     )
-    message = message_of(route, Content(route.encode(payload)), options)
+    message = message_of(route, route.content(payload), options)
     await asend(route, [message], options)
     return message.id
 
@@ -248,7 +248,7 @@ async def aqueue_json_publish_many(
 def _contents(route: Route[Any], payloads: Iterable[Any]) -> Iterable[Content]:
     if not isinstance(payloads, Iterable):
         raise PostroomError(f"payloads {payloads!r:.80} for queue {route.name!r}: give a list of them")
-    return map(Content, map(route.encode, payloads))
+    return map(route.content, payloads)
 
 
 def refuse_async(name: str, twin: str, connection: Any) -> None:

@@ -54,7 +54,7 @@ class CallDefinition(Protocol):
     def tick_content(self) -> Content:
         """Returns the content of a call without arguments. Raises WrongPayload."""
 
-    def decode(self, event: Message, clock: Callable[[], float]) -> Any:
+    def decode(self, event: Message) -> Any:
         """Returns an event's payload. Raises BadBody and NeedsNewerCode."""
 
 
@@ -84,9 +84,9 @@ class Assignment(Struct, frozen=True):
     def queue(self) -> Queue[Any]:
         return self.route.queue
 
-    def decode(self, event: Message, clock: Callable[[], float]) -> Any:
+    def decode(self, event: Message) -> Any:
         """Returns an event's payload. Raises BadBody and NeedsNewerCode."""
-        return self.route.decode(event) if self.calls is None else self.calls.decode(event, clock)
+        return self.route.decode(event) if self.calls is None else self.calls.decode(event)
 
     def for_event(self, headers: Headers) -> "Assignment":
         """Returns the assignment of the event's job if the queue is shared and knows it, and otherwise this one."""

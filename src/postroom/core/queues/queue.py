@@ -29,7 +29,7 @@ from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttl
 from postroom.base.policy.retry_plan import UNLIMITED_ATTEMPTS, RetryPlan
 from postroom.base.system.annotations import mark_coroutine_function, signature
 from postroom.base.wire import headers as h
-from postroom.base.wire.call_details import details_header, details_in
+from postroom.base.wire.call_details import details_header, types_of
 from postroom.base.wire.codec import BadBody, Codec, parse, to_json
 from postroom.base.wire.message import Content, Message
 from postroom.core.runtime.runtime import current
@@ -235,7 +235,7 @@ class Route(Generic[P]):
         if h.CALL_DETAILS not in event.headers:
             return payload
         body = to_json(payload) if is_outdated else event.body
-        return self.codec.restore(payload, body, details_in(event.headers).types)
+        return self.codec.restore(payload, body, types_of(event))
 
     def _upgraded(self, event: Message) -> P:
         assert self.upgrade is not None

@@ -16,7 +16,7 @@ from postroom.base.system.annotations import signature as signature_of
 from postroom.base.system.annotations import type_hint, unreadable_annotations
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
-from postroom.base.wire.call_details import details_in
+from postroom.base.wire.call_details import SHAPES, details_in
 from postroom.base.wire.codec import union_hint
 from postroom.base.wire.decodable import find_decoding_problem
 from postroom.base.wire.message import Headers, Message
@@ -27,10 +27,6 @@ from postroom.extend import PublishOptions
 
 Call = tuple[tuple[Any, ...], Mapping[str, Any]]
 """Positional arguments and keywords."""
-
-SHAPES: Final = "postroom-shapes"
-"""The field for the types of a job's arguments, if they are too many for a header or a flow sends them. It is no
-argument itself."""
 
 OPEN_IT_YOURSELF: Final = (
     "Only its framework resolves a marker such as Depends(…). Pass a value instead, or open a session or a client "

@@ -21,13 +21,13 @@ from msgspec import Struct
 
 from postroom.base.system.annotations import signature
 from postroom.base.wire import headers as h
-from postroom.base.wire.call_details import details_header, details_in
-from postroom.base.wire.codec import parse, to_json
+from postroom.base.wire.call_details import SHAPES, details_header, details_in, types_of
+from postroom.base.wire.codec import to_json
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.errors import WrongPayload
 from postroom.extend import DEFINITION, PublishOptions, Route, current, message_of, messages_of, queues_by_code
 
-from .arguments import SHAPES, Arguments, SingleArgument, are_plain, fields_in
+from .arguments import Arguments, SingleArgument, are_plain, fields_in
 
 if TYPE_CHECKING:
     from .function import DeclaredFunction  # Importing it would slow down --help.
@@ -152,7 +152,7 @@ class JobDefinition(Struct, frozen=True, eq=False):
 
     # From a message to a payload
 
-    def decode(self, event: Message, clock: Callable[[], float]) -> Any:
+    def decode(self, event: Message) -> Any:
         """Returns an event's payload. The code that has enqueued it may have had other parameters. Raises BadBody and
         NeedsNewerCode."""
         route = self.route
@@ -171,12 +171,10 @@ class JobDefinition(Struct, frozen=True, eq=False):
             return payload
         if is_outdated:
             body = to_json(payload)
-        return route.codec.restore(payload, body, self._adapted_note(details.types, event, body))
+        return route.codec.restore(payload, body, self._adapted_note(types_of(event), event, body))
 
     def _adapted_note(self, note: Any, event: Message, body: bytes) -> Any:
         """Returns the note of an event's types for the ``body`` that this code reads in the place of its own."""
-        if note == SHAPES:
-            note = parse(event.body).get(SHAPES, {})
         was_by_name = h.CALL in event.headers
         if body is event.body or (not was_by_name and not self.arguments.by_name):
             return note

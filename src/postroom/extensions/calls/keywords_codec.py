@@ -6,11 +6,12 @@ from functools import lru_cache
 from typing import Any, Final, NotRequired, Required, get_args, get_origin
 
 from postroom.base.system.annotations import annotated_fields, unreadable_annotations
+from postroom.base.wire.call_details import SHAPES
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.pydantic_types import arguments_type
 from postroom.base.wire.secret import mentions_secret
 
-from .arguments import SHAPES, checked_type, fields_in, payload_fields
+from .arguments import checked_type, fields_in, payload_fields
 
 MAX_CACHED_CODECS: Final = 256
 

@@ -19,12 +19,13 @@ import msgspec
 
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
+from postroom.base.wire.call_details import SHAPES
 from postroom.base.wire.recorded_classes import RecordedClasses, value_type
 from postroom.base.wire.reply import encode_result
 from postroom.base.wire.values import ANY, UncheckedType, ValueType, apply_shape, is_vague, shape_of
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import current, is_own_package
-from postroom.extensions.calls.arguments import SHAPES, fields_in
+from postroom.extensions.calls.arguments import fields_in
 
 LAMBDA: Final = "<lambda>"
 _NOTES: Final = "notes"

@@ -9,7 +9,7 @@ from msgspec import Struct, structs
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
-from postroom.base.wire.call_details import details_in
+from postroom.base.wire.call_details import SHAPES, details_in
 from postroom.base.wire.codec import BadBody, parse, parse_exactly, to_json
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.secret import MASK
@@ -21,7 +21,7 @@ from postroom.core.publish.publish import delay_in_broker, deliver, surrounded
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError
-from postroom.extensions.calls.arguments import SHAPES, Arguments
+from postroom.extensions.calls.arguments import Arguments
 from postroom.extensions.calls.definition import JobDefinition
 from postroom.extensions.results.documents import Documents
 

@@ -70,7 +70,7 @@ def _note(sent: list[Any], arriving: list[Any], expected: ExpectedType, context:
     if (expected.is_open and not context.is_call) or is_unchanged(sent, arriving):
         return None
     classes = list(zip(map(type, sent), map(type, arriving), strict=True))
-    notes = []
+    notes: list[Any] = []
     for pair in set(classes):
         sent_class = pair[0]
         if sent_class is NoneType:
@@ -145,11 +145,12 @@ def _note_sets(
 ) -> dict[str, Any] | None:
     """Returns the note for sets that arrive as sets. They have no order, so they are rebuilt from their JSON."""
     items = [item for item in chain.from_iterable(sent) if item is not None]
-    has_classes = set(map(type, items)) <= set(map(type, chain.from_iterable(arriving)))
+    classes: set[Any] = set(map(type, items))
+    has_classes = classes <= set(map(type, chain.from_iterable(arriving)))
     has_zones = any(_zone_name(getattr(item, "tzinfo", None)) for item in items)
     if has_classes and not (is_changed or has_zones):
         return None
-    if not all(scalar_name(type(item)) for item in items):
+    if not all(map(scalar_name, classes)):
         return None
     if not expected.items.is_open and not all(map(expected.items.member_for, items)):
         return None
