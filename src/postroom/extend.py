@@ -50,7 +50,6 @@ To connect an ORM
     for a connection. Each outbox is an ``OutboxSource`` that opens an ``OutboxDatabase``: see ``relayed_sources``.
     ``check_origin`` holds back what a copied database has inherited. Before a lookup, ``publish_unrelayed`` lets it
     see what a test has enqueued.
-    ``record_being_logged`` recognises a logging handler, whose events must not wait for a commit.
     ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
     ``StatementWatch`` let a time limit cancel a statement.
 To work in batches
@@ -181,7 +180,6 @@ __all__ = [
     "queue_json_publish",
     "queues_by_code",
     "read_closure",
-    "record_being_logged",
     "refuse_async",
     "refuse_declaration",
     "register",
@@ -204,7 +202,6 @@ __all__ = [
 
 if TYPE_CHECKING:
     from postroom.base.finding import Finding
-    from postroom.base.system.application_log import record_being_logged
     from postroom.base.system.threads import ServiceThread, gate
     from postroom.base.text.advice import DeclaredBy, OptionPlace
     from postroom.brokers.base import Broker
@@ -369,7 +366,6 @@ else:
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
             ".core.queues.unimported": ("find_unimported",),
-            ".base.system.application_log": ("record_being_logged",),
             ".base.system.threads": ("ServiceThread", "gate"),
             ".base.text.advice": ("DeclaredBy", "OptionPlace"),
             ".core.queues.merging": ("USE_A_GROUP", "inherit_options", "merge_jobs"),

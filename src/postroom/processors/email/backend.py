@@ -10,6 +10,7 @@ from contextlib import nullcontext, suppress
 from email.message import Message
 from email.utils import formatdate
 from functools import cache
+from traceback import walk_stack
 from typing import Any
 
 import msgspec
@@ -22,7 +23,6 @@ from django.utils.module_loading import import_string
 from postroom import current_events, queue_json_publish, queue_json_publish_many
 from postroom.django import toolkit
 from postroom.errors import PostroomError
-from postroom.extend import record_being_logged
 from postroom.processors.mailings import is_mailing
 
 from .attributes import extra_attributes, pack, strip_type_tags
@@ -79,7 +79,7 @@ class EmailBackend(BaseEmailBackend):
         be published, unless ``fail_silently`` is set. Raises Django's error if a header contains a line break."""
         if self._direct_backend is not None:
             return self._direct_backend.send_messages(email_messages) or 0
-        record = record_being_logged()
+        record = _record_being_logged()
         is_report = record is not None
         if record is not None and _is_about_a_report(record):
             return 0
@@ -125,6 +125,16 @@ def target_mailers() -> Iterator[str]:
 def has_several_mailers() -> bool:
     """Returns whether the queues may hold mails for more than one mailer."""
     return has_mailers() and len(set(map(mailer_alias, target_mailers()))) > 1
+
+
+def _record_being_logged() -> logging.LogRecord | None:
+    """Returns the record if the caller is a logging handler, such as Django's for ``ADMINS``. With ``MAILERS``, such
+    a handler cannot pass ``fail_silently``."""
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "handle" and isinstance(frame.f_locals.get("self"), logging.Handler):
+            record: logging.LogRecord | None = frame.f_locals.get("record")
+            return record
+    return None
 
 
 def _is_about_a_report(record: logging.LogRecord) -> bool:
