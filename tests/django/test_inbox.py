@@ -73,13 +73,13 @@ with transaction.atomic():
     event = queue_json_publish("deposits", {"number": 1, "do": "ok"}, delay=3600)
     print(cancel_event("deposits", event), cancel_event("deposits", event))
 """
-    assert shop.manage("shell", "-c", script).splitlines()[-1] == "True False"
+    assert shop.manage("shell", "-c", script).splitlines()[-1] == "True True"
     assert shop.broker.peek_delayed("deposits", 9) == []
 
 
 @pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
-def test_a_delayed_event_is_rescheduled_unless_its_id_is_blocked(shop: Shop) -> None:
+def test_a_delayed_event_is_rescheduled_after_either_kind_of_cancellation(shop: Shop) -> None:
     script = """
 from django.db import transaction
 from postroom import cancel_event, queue_json_publish
@@ -92,8 +92,7 @@ for event, number, running in [("A", 10, True), ("B", 20, False)]:
     shop.manage("shell", "-c", script)
     shop.consumer("deposits")
     shop.wait_until_empty("deposits")
-    assert shop.entries() == {11: 1}
-    assert "cancel() has blocked its id" in shop.log()
+    assert shop.entries() == {11: 1, 21: 1}
 
 
 @pytest.mark.slow

@@ -1,23 +1,28 @@
-"""Cancelling a job or a flow, and enqueueing its id again."""
+"""Rescheduling: with ``replace=True``, or by cancelling a job or a flow and enqueueing its id again."""
 
 import importlib
+import json
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from itertools import product
+from threading import Barrier
 
 import pytest
 
-from postroom import BatchWorker, assign_queue, cancel_event, event_status, queue_json_publish
-from postroom.core.runtime.runtime import override
+from postroom import BatchWorker, assign_queue, cancel_event, event_status
+from postroom.base.wire.message import Message
+from postroom.core.runtime.runtime import broker, override
+from postroom.errors import PostroomError, Unsupported
 from postroom.extend import relay_of_process
 from testbed.waiting import TIMEOUT
 
 APP = "tests.apps.trials"
-KINDS = ["plain", "kept", "once", "once_kept", "unique", "steps"]
+JOBS = ["plain", "kept", "once", "once_kept"]
+KINDS = [*JOBS, "steps"]
 WAYS = ["no transaction", "session", "connection"]
 HOUR = 3600
-BLOCKED = "cancel() has blocked its id for 7 days"
 
 
 def load(monkeypatch, folder, database=None):
@@ -50,8 +55,15 @@ def reschedule(app, kind, way, job_id, call, delay):
     job = getattr(app, kind)
     with nullcontext() if way == "no transaction" else app.Session.begin() as session:
         connection = session if way == "connection" else None
-        job.cancel(job_id, running=kind.startswith("once") and connection is None, connection=connection)
+        job.cancel(job_id, connection=connection)
         job.with_options(job_id=job_id, delay=delay, connection=connection).enqueue(call)
+
+
+def replace(app, kind, way, job_id, call, delay, before_commit=lambda: None):
+    with nullcontext() if way == "no transaction" else app.Session.begin() as session:
+        connection = session if way == "connection" else None
+        getattr(app, kind).with_options(job_id=job_id, delay=delay, connection=connection, replace=True).enqueue(call)
+        before_commit()
 
 
 def names(app):
@@ -59,11 +71,13 @@ def names(app):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("kind", KINDS)
-def test_only_the_last_call_runs_and_at_its_own_time(trials, postroom, caplog, kind, way):
+@pytest.mark.parametrize(
+    ("move", "kind"), [*product([reschedule, replace], [*JOBS, "unique"]), (reschedule, "steps")]
+)
+def test_only_the_last_call_runs_and_at_its_own_time(trials, postroom, caplog, move, kind, way):
     job = getattr(trials, kind)
     for call, hours in [("first", 1), ("second", 5), ("last", 3)]:
-        reschedule(trials, kind, way, "trial-7", call, hours * HOUR)
+        move(trials, kind, way, "trial-7", call, hours * HOUR)
         postroom.advance(1)
         status = job.status("trial-7")
         assert (status.phase, status.due) == ("scheduled", pytest.approx(hours * HOUR, abs=60))
@@ -139,35 +153,93 @@ def test_a_replacement_that_waits_in_the_outbox_is_not_shown_as_cancelled(anywhe
         relay_of_process().finish(TIMEOUT)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
+def test_requests_that_move_a_job_at_once_leave_one(anywhere, deployed, way):
+    """On PostgreSQL, all transactions have written their job before the first commits."""
+    is_postgresql = anywhere.url.startswith("postgres")
+    if way == "connection":
+        anywhere.fork("-m", "postroom", "relay", "--app", APP)
+    with ThreadPoolExecutor(3) as requests:
+        for kind in JOBS:
+            together = Barrier(3 if is_postgresql else 1, timeout=TIMEOUT)
+            moves = [requests.submit(replace, deployed, kind, way, "7", kind, 3, together.wait) for _ in range(3)]
+            for move in moves:
+                move.result()
+    for kind in JOBS:
+        replace(deployed, kind, way, "8", "end", 4)
+    worker = anywhere.consumer("--all", app=APP)
+    anywhere.until(lambda: names(deployed).count("end") == len(JOBS))
+    anywhere.stop(worker)
+    assert [name for name in names(deployed) if name != "end"] == sorted(JOBS)
+
+
+@pytest.mark.slow
+def test_a_rollback_leaves_the_job_in_its_place(anywhere, deployed):
+    replace(deployed, "plain", "no transaction", "trial-7", "first", HOUR)
+    with pytest.raises(ZeroDivisionError):
+        replace(deployed, "plain", "connection", "trial-7", "second", 2 * HOUR, lambda: 1 / 0)
+    assert deployed.plain.status("trial-7").due == pytest.approx(HOUR, abs=60)
+
+
 @pytest.mark.parametrize("in_session", [False, True])
-@pytest.mark.parametrize(("kind", "phase"), [("once", "dropped"), ("once_kept", "cancelled")])
-def test_an_id_that_once_has_blocked_is_reported_and_has_not_succeeded(
-    trials, postroom, caplog, kind, phase, in_session
-):
+def test_a_cancellation_blocks_earlier_enqueues_but_not_later_ones(trials, postroom, in_session):
+    for call in ("first", "second"):
+        trials.once.with_options(job_id="trial-7", delay=HOUR).enqueue(call)
+        (_, cancelled), *_ = broker().peek_delayed("once", 1)
+        with trials.Session.begin() if in_session else nullcontext():
+            trials.once.cancel("trial-7")
+        postroom.drain()
+        broker().publish("once", [cancelled], 0, TIMEOUT)  # The broker delivers it nevertheless.
+        postroom.drain()
+        assert names(trials) == []
+    for call in ("from another process", "duplicate"):
+        body = json.dumps({"call": call.split()[0]}).encode()
+        broker().publish("once", [Message("trial-7", body, {}, time.time() + 1)], 0, TIMEOUT)
+    postroom.drain()
+    assert names(trials) == ["from"]
+
+
+@pytest.mark.parametrize("move", [reschedule, replace])
+@pytest.mark.parametrize("kind", ["once", "once_kept"])
+def test_an_id_that_has_succeeded_runs_once_more_if_it_is_rescheduled(trials, postroom, kind, move):
     job = getattr(trials, kind)
-    job.with_options(job_id="trial-7", delay=HOUR).enqueue("first")
-    with trials.Session.begin() if in_session else nullcontext():
-        job.cancel("trial-7")
-        job.with_options(job_id="trial-7", delay=HOUR).enqueue("second")
+    job.with_options(job_id="trial-7").enqueue("first")
+    postroom.advance(HOUR)
+    move(trials, kind, "no transaction", "trial-7", "second", HOUR)
+    ((_, second),) = broker().peek_delayed(kind, 9)
+    assert job.status("trial-7").phase == "scheduled"
     postroom.advance(2 * HOUR)
-    assert (names(trials), job.status("trial-7").phase) == ([], phase)
-    assert caplog.text.count(BLOCKED) == 1
+    broker().publish(kind, [second], 0, TIMEOUT)
+    job.with_options(job_id="trial-7").enqueue("duplicate")
+    postroom.drain()
+    assert (names(trials), job.status("trial-7").phase) == (["first", "second"], "succeeded")
+    move(trials, kind, "no transaction", "trial-7", "third", HOUR)
+    assert job.cancel("trial-7") is True
+    postroom.advance(2 * HOUR)
+    assert names(trials) == ["first", "second"]
 
 
-def test_a_blocked_id_is_dropped_from_its_batch_alone(trials, postroom, caplog):
+def test_replace_is_refused_without_an_id_and_for_a_flow(trials):
+    with pytest.raises(PostroomError, match="replace=True needs the job_id"):
+        trials.plain.with_options(replace=True).enqueue("first")
+    with pytest.raises(PostroomError, match="reschedule a job that enqueues the flow"):
+        trials.steps.with_options(job_id="trial-7", replace=True).enqueue("first")
+
+
+def test_a_blocked_id_is_dropped_from_its_batch_alone(trials, postroom):
     @assign_queue("batched", once=True)
     class Batched(BatchWorker[str]):
         def consume_batch(self, events):
             for call in events:
                 trials.note(call)
 
+    earlier = time.time() - 1
     assert cancel_event("batched", "b") is True
-    for call in "abcd":
-        queue_json_publish("batched", call, event_id=call)
+    broker().publish("batched", [Message(call, f'"{call}"'.encode(), {}, earlier) for call in "abcd"], 0, TIMEOUT)
     postroom.drain()
     assert names(trials) == ["a", "c", "d"]
     assert [event_status("batched", call).phase for call in "ab"] == ["succeeded", "dropped"]
-    assert caplog.text.count(BLOCKED) == 1
 
 
 @pytest.mark.parametrize("delay", [0, 60])
@@ -183,8 +255,8 @@ def test_a_flow_that_has_begun_keeps_its_id_and_says_so(trials, postroom, caplog
     assert "sleeper trial-7 does not start" in caplog.text
 
 
-@pytest.mark.parametrize("kind", ["once", "steps"])
-def test_a_replacement_that_comes_too_late_is_reported_but_a_duplicate_is_not(trials, postroom, caplog, kind):
+def test_a_flow_that_comes_too_late_is_reported_but_a_duplicate_is_not(trials, postroom, caplog):
+    kind = "steps"
     job_id = f"late-{kind}"
     for call in ("first", "duplicate"):
         getattr(trials, kind).with_options(job_id=job_id).enqueue(call)
@@ -209,7 +281,7 @@ def test_the_id_of_a_flow_that_has_ended_as_cancelled_is_not_shown_as_scheduled(
 
 
 @pytest.mark.slow
-def test_each_broker_reports_the_ids_that_cannot_be_used_again(anywhere, deployed):
+def test_each_broker_frees_the_id_of_a_job_but_not_of_a_flow_that_has_begun(anywhere, deployed):
     anywhere.consumer("--all", app=APP)
     deployed.sleeper.with_options(job_id="trial-7").enqueue("flow")
     anywhere.until(lambda: deployed.sleeper.status("trial-7").phase == "sleeping")
@@ -218,13 +290,28 @@ def test_each_broker_reports_the_ids_that_cannot_be_used_again(anywhere, deploye
         assert job.cancel("trial-7") is True
         job.with_options(job_id="trial-7", delay=1).enqueue("second")
     anywhere.until(lambda: "sleeper trial-7 does not start" in anywhere.log())
-    anywhere.until(lambda: deployed.once.status("trial-7").phase == "dropped")
-    anywhere.until(lambda: BLOCKED in anywhere.log())
-    assert names(deployed) == ["flow"]
+    anywhere.until(lambda: deployed.once.status("trial-7").phase == "succeeded")
+    assert names(deployed) == ["flow", "second"]
 
 
-def test_unique_by_does_not_merge_jobs_that_are_due_at_different_times(trials, postroom):
+@pytest.mark.slow
+def test_each_broker_merges_delayed_unique_jobs_or_refuses_the_delay(anywhere, deployed):
+    if not anywhere.broker.keeps_lines:
+        with pytest.raises(Unsupported, match="RabbitMQ cannot merge delayed jobs"):
+            deployed.unique.with_options(delay=1).enqueue("first")
+        return
+    deployed.unique.with_options(delay=1).enqueue("first")
+    job_id = deployed.unique.with_options(delay=HOUR).enqueue("second")
+    anywhere.consumer("--all", app=APP)
+    anywhere.until(lambda: deployed.unique.status(job_id).phase == "succeeded")
+    assert names(deployed) == ["second"]
+
+
+def test_unique_by_runs_the_latest_delayed_job_at_the_earliest_time(trials, postroom):
     trials.unique.with_options(delay=HOUR).enqueue("first")
     trials.unique.with_options(delay=2 * HOUR).enqueue("second")
-    postroom.advance(3 * HOUR)
-    assert names(trials) == ["first", "second"]
+    postroom.advance(0.5 * HOUR)
+    assert names(trials) == []
+    for hours in (1, 2):
+        postroom.advance(hours * HOUR)
+        assert names(trials) == ["second"]

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
@@ -30,9 +31,11 @@ from postroom import (
     flow,
     queue_json_publish,
 )
+from postroom.base.wire.message import Message
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError
 from postroom.sqlalchemy import bind, current_async_session, current_session
 from postroom.testing.room import Room
@@ -319,8 +322,9 @@ def test_a_cancellation_is_part_of_the_callers_transaction(app: Ledger, postroom
             assert (await_only(acancel_event("books", "A")) if app.is_async else cancel_event("books", "A")) is None
             session.commit() if commits else session.rollback()
 
+    published = time.time() - 1
     app.call(cancel)
-    queue_json_publish("books", 2, event_id="A")
+    broker().publish("books", [Message("A", b"2", {}, published)], 0, TIMEOUT)
     postroom.drain()
     assert app.entries() == [1 if commits else 2]
 

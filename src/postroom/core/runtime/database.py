@@ -36,18 +36,28 @@ class InboxStore(Protocol):
     def start(self) -> None:
         """Checks that ids can be recorded. Raises PostroomError if not, for example before a migration."""
 
-    def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
+    def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any], messages: Sequence[Message] = ()) -> Any:
         """Calls ``do`` in a transaction that first records these ids, and returns its result. An exception rolls
         everything back. ``do`` receives the indexes of the ids that are new; of a repeated id, only the first. If a
         cancellation has recorded any of the ids, it raises ``CancelledId``, which is a Drop, instead.
+        ``messages`` are the events with these ids, which may be later than what has recorded their ids.
 
         Do not implement this with a generator-based context manager. If a time limit interrupts one before its exit,
         the exit runs during garbage collection, inside the transaction of an unrelated event."""
 
-    def record_cancellation(self, event_id: str, do: Callable[[list[int]], Any] = bool) -> Any:
-        """Does what ``recording`` does, and marks the record as that of a cancellation."""
+    def record_cancellation(
+        self,
+        event_id: str,
+        requested_at: float | None,
+        do: Callable[[list[int]], Any] = bool,
+        *,
+        supersedes: bool = False,
+    ) -> Any:
+        """Does what ``recording`` does, and marks the record as that of a cancellation. It blocks the events that
+        were published until ``requested_at``, or all if that is None. With ``supersedes``, the id counts as new
+        if the event that has run was published before that time."""
 
-    def record_at_commit(self, event_id: str) -> bool:
+    def record_at_commit(self, event_id: str, requested_at: float) -> bool:
         """Lets the commit of the caller's transaction record a cancellation, if there is one that ``recording``
         cannot join. Returns whether it did."""
 

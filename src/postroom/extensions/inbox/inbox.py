@@ -5,7 +5,9 @@ statement deletes it. So the mark is committed only if the handler ends the tran
 ``executescript`` on SQLite. As long as the mark exists, the ids of the run do not count as consumed: if the run fails
 or is killed, its events run again.
 
-A cancellation records an id in the same way. The first character of the column ``run`` tells it from a run.
+A cancellation records an id in the same way. The first character of the column ``run`` tells it from a run. The
+column ends with the time of the cancellation, or of the event's publish. A cancelled id is free for any event that is
+published later, and one that has run is free for a later event that supersedes it.
 """
 
 import hashlib
@@ -14,14 +16,17 @@ import logging
 import random
 import re
 import secrets
+import struct
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from postroom.base.databases.dialect import NOW, Dialect, error_code
 from postroom.base.signals import Drop, Retry
+from postroom.base.wire.headers import SUPERSEDES
+from postroom.base.wire.message import Message
 
 from .cleanup import Execute
 
@@ -42,6 +47,7 @@ _WARNING_INTERVAL: Final = 60.0  # between two such warnings
 # No key begins with these prefixes of the column ``run``. Release 0.9 and earlier record a cancellation like a run.
 _RUN: Final = "?"
 _CANCELLATION: Final = "!"
+_TIME: Final = struct.Struct(">d")
 
 # The database's clock, because a wrong clock on one machine would make all machines forget their events.
 _INTO: Final = "INTO postroom_inbox (queue, event_id, at, run)"
@@ -63,8 +69,8 @@ _UNFINISHED: Final = (
     " JOIN postroom_inbox begun ON begun.queue = its.queue AND begun.event_id = its.run"
     " WHERE its.queue = %s AND its.event_id IN "
 )
-_RUNS: Final = "SELECT run FROM postroom_inbox WHERE queue = %s AND event_id IN "
-_TAKE_OVER: Final = "UPDATE postroom_inbox SET run = %s WHERE queue = %s AND event_id = %s AND run = %s"
+_RUNS: Final = "SELECT event_id, run, at FROM postroom_inbox WHERE queue = %s AND event_id IN "
+_TAKE_OVER: Final = "UPDATE postroom_inbox SET run = %s, at = {} WHERE queue = %s AND event_id = %s AND "
 _FINISH: Final = "DELETE FROM postroom_inbox WHERE queue = %s AND event_id = %s"
 
 # A collation may treat ids as equal that differ in case, accents or final spaces. So only plain ids are stored as
@@ -75,6 +81,28 @@ _PLAIN_QUEUE = re.compile(r"[0-9a-z_.-]{1,100}")
 
 class CancelledId(Drop):
     """A cancellation has recorded an event's id. A batch that raises this is split until that event is alone."""
+
+
+class _Claim(NamedTuple):
+    """An id that an event or a cancellation wants to record. ``time`` is that of its publish or its request."""
+
+    id: str
+    time: float | None = None
+    supersedes: bool = False
+
+    def overrides(self, run: str, recorded_at: float) -> bool:
+        """Returns whether it is new although ``run`` has recorded its id. Release 0.10 stores no time there."""
+        encoded_time = run.partition("@")[2]
+        is_free_later = self.supersedes or (run.startswith(_CANCELLATION) and bool(encoded_time))
+        if self.time is None or not is_free_later:
+            return False
+        return self.time > (_TIME.unpack(bytes.fromhex(encoded_time))[0] if encoded_time else recorded_at)
+
+
+def _new_run(prefix: str, moment: float | None) -> str:
+    """Returns a unique value for the column ``run``, which has room for 32 characters."""
+    run = prefix + secrets.token_hex(7)
+    return run if moment is None else f"{run}@{_TIME.pack(moment).hex()}"
 
 
 class SQLInbox(ABC):
@@ -88,6 +116,7 @@ class SQLInbox(ABC):
         self._queue = key(queue, _PLAIN_QUEUE)
         self._database = database
         self._dialect = dialect
+        self._take_over = _TAKE_OVER.format(NOW[dialect.vendor])
         self._warned_at = -_WARNING_INTERVAL
 
     @abstractmethod
@@ -106,16 +135,28 @@ class SQLInbox(ABC):
     def _rolled_back(self) -> Exception:
         """Returns the error for a handler that has returned although its transaction cannot be committed."""
 
-    def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
+    def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any], messages: Sequence[Message] = ()) -> Any:
         """Calls ``do`` with the indexes of the new ids, in a transaction that records them, and returns its result. A
         concurrent duplicate waits for that transaction. If the wait takes too long, or the transaction must run
         again, this raises Retry, which costs no attempt."""
-        return self._recording(_RUN, ids, do)
+        claims = [
+            _Claim(event_id, message.published, SUPERSEDES in message.headers)
+            for event_id, message in zip(ids, messages, strict=False)
+        ]
+        return self._recording(_RUN, claims or list(map(_Claim, ids)), do)
 
-    def record_cancellation(self, event_id: str, do: Callable[[list[int]], Any] = bool) -> Any:
-        return self._recording(_CANCELLATION, [event_id], do)
+    def record_cancellation(
+        self,
+        event_id: str,
+        requested_at: float | None,
+        do: Callable[[list[int]], Any] = bool,
+        *,
+        supersedes: bool = False,
+    ) -> Any:
+        return self._recording(_CANCELLATION, [_Claim(event_id, requested_at, supersedes)], do)
 
-    def _recording(self, prefix: str, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
+    def _recording(self, prefix: str, claims: Sequence[_Claim], do: Callable[[list[int]], Any]) -> Any:
+        ids = [claim.id for claim in claims]
         begun = False
 
         def begin(execute: Execute, fresh: list[int]) -> Any:
@@ -129,7 +170,7 @@ class SQLInbox(ABC):
         optimistic = self._dialect.vendor == "postgresql" and len(ids) > 1
         while True:
             try:
-                return self._in_transaction(partial(self._record, prefix, ids, begin, optimistic=optimistic))
+                return self._in_transaction(partial(self._record, prefix, claims, begin, optimistic=optimistic))
             except self._dialect.error as error:
                 code = error_code(error)
                 if code == _DUPLICATE_KEY and optimistic and not begun:
@@ -145,19 +186,19 @@ class SQLInbox(ABC):
                     raise
                 raise Retry(f"{self._database} {reason}: {error}", after=random.uniform(0.1, 1.0)) from error
 
-    def record_at_commit(self, event_id: str) -> bool:
+    def record_at_commit(self, event_id: str, requested_at: float) -> bool:
         return False
 
     def _record(
         self,
         prefix: str,
-        ids: Sequence[str],
+        claims: Sequence[_Claim],
         do: Callable[[Execute, list[int]], Any],
         execute: Execute,
         optimistic: bool,
     ) -> Any:
-        run = prefix + secrets.token_hex(8)
-        fresh = self._begin(execute, run, ids, optimistic=optimistic)
+        run = _new_run(prefix, max((claim.time for claim in claims if claim.time is not None), default=None))
+        fresh = self._begin(execute, run, claims, optimistic=optimistic)
         locked_at = time.monotonic()  # on SQLite, no other connection can write now
         try:
             result = do(execute, fresh)
@@ -168,25 +209,41 @@ class SQLInbox(ABC):
             raise self._rolled_back()
         return result
 
-    def _begin(self, execute: Execute, run: str, ids: Sequence[str], optimistic: bool) -> list[int]:
+    def _begin(self, execute: Execute, run: str, claims: Sequence[_Claim], optimistic: bool) -> list[int]:
         """Records the ids and the run. Returns the positions of the ids that no finished run has recorded. On
         PostgreSQL, an ``optimistic`` insert fails if an id is not new."""
         places: dict[str, int] = {}
-        for place, event_id in enumerate(ids):
-            places.setdefault(key(event_id, _PLAIN_ID), place)
+        for place, claim in enumerate(claims):
+            event_key = key(claim.id, _PLAIN_ID)
+            if event_key not in places or claim.supersedes:
+                places[event_key] = place
         # Always in the same order, so that batches that share events cannot cause a deadlock.
         keys = sorted(places)
         if self._insert(execute, run, [*keys, run], optimistic=optimistic) <= len(keys):
             keys = self._unfinished(execute, run, keys)
+            for event_key, other_run, at in sorted(self._runs(execute, list(places))):
+                is_new = other_run != run and claims[places[event_key]].overrides(other_run, at)
+                if is_new and self._takes_over(execute, run, event_key, other_run):
+                    keys.append(event_key)
         return sorted(places[event_key] for event_key in keys)
 
-    def _has_cancellation(self, execute: Execute, ids: Sequence[str]) -> bool:
-        keys = [key(event_id, _PLAIN_ID) for event_id in ids]
-        rows = execute(f"{_RUNS}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), changes=False)
-        return any(run.startswith(_CANCELLATION) for (run,) in rows)
+    def _runs(self, execute: Execute, keys: Sequence[str]) -> list[tuple[str, str, float]]:
+        return list(execute(f"{_RUNS}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), changes=False))
 
-    def _record_as_cancelled(self, execute: Execute, event_id: str) -> None:
-        self._insert(execute, _CANCELLATION, [key(event_id, _PLAIN_ID)], optimistic=False)
+    def _takes_over(self, execute: Execute, run: str, event_key: str, other_run: str) -> bool:
+        """Gives a recorded id to ``run``. Returns False if a concurrent duplicate was faster."""
+        return bool(execute(f"{self._take_over} run = %s", (run, self._queue, event_key, other_run), changes=True))
+
+    def _has_cancellation(self, execute: Execute, ids: Sequence[str]) -> bool:
+        rows = self._runs(execute, [key(event_id, _PLAIN_ID) for event_id in ids])
+        return any(run.startswith(_CANCELLATION) for _, run, _ in rows)
+
+    def _record_as_cancelled(self, execute: Execute, event_id: str, requested_at: float) -> None:
+        run = _new_run(_CANCELLATION, requested_at)
+        event_key = key(event_id, _PLAIN_ID)
+        if not self._insert(execute, run, [event_key], optimistic=False):
+            values = (run, self._queue, event_key, _CANCELLATION)
+            execute(f"{self._take_over} substr(run, 1, 1) = %s", values, changes=True)
 
     def _insert(self, execute: Execute, run: str, rows: list[str], optimistic: bool) -> int:
         vendor = self._dialect.vendor
@@ -205,10 +262,9 @@ class SQLInbox(ABC):
     def _unfinished(self, execute: Execute, run: str, keys: list[str]) -> list[str]:
         """Returns the keys that this run has recorded, and takes over those that an unfinished run has committed."""
         rows = execute(f"{_UNFINISHED}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), changes=False)
-        # No row changes if a concurrent duplicate was faster.
         taken: list[str] = []
         for event, recording_run in rows:
-            if recording_run != run and execute(_TAKE_OVER, (run, self._queue, event, recording_run), changes=True):
+            if recording_run != run and self._takes_over(execute, run, event, recording_run):
                 taken.append(event)
         if taken:
             log.warning(
