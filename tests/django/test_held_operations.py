@@ -56,7 +56,8 @@ def test_a_relay_leaves_the_event_of_a_long_transaction_alone(site: Site) -> Non
     script = """
 import pathlib, time, time_machine
 from postroom.django import held_operations
-held_operations.HEARTBEAT_INTERVAL = 0.05
+from postroom.base.databases import holder
+held_operations.HEARTBEAT_INTERVAL = holder.HEARTBEAT_INTERVAL = 0.05
 with transaction.atomic():
     with transaction.atomic("other"):
         invite("young@x")

@@ -8,7 +8,6 @@ Django has no callback for a rollback. It forgets the callbacks of the commit in
 """
 
 import logging
-import secrets
 import time
 import weakref
 from bisect import bisect
@@ -19,20 +18,14 @@ from typing import Any, Final
 
 from django.db import connections, transaction
 
-from postroom.base.databases.tables import HEARTBEAT_TIMEOUT
-from postroom.base.system.threads import new_lock, sleep, start
+from postroom.base.databases.holder import HEARTBEAT_INTERVAL, Holder
 from postroom.base.system.windows import register_at_fork
 from postroom.errors import OutboxError
 from postroom.extend import QueueOperation, current
 
 log = logging.getLogger("postroom")
 
-HEARTBEAT_INTERVAL: Final = HEARTBEAT_TIMEOUT / 6
-
 _operations: "set[HeldOperation]" = set()
-_process = secrets.token_hex(8)
-_beating = new_lock()
-"""Held by the thread that records the heartbeats. It runs only while operations are held."""
 
 
 class HeldOperation:
@@ -43,7 +36,7 @@ class HeldOperation:
         self.rows: dict[str, tuple[int, int]] = {}  # by alias: the highest ids before and after the insert
         self._operation = operation
         self._write = write
-        self._holder = f"{_process} {secrets.token_hex(8)}"
+        self._holder = _holder.new_token()
         self._open: set[str] = set()
         self._committed: set[str] = set()
         self._is_decided = False
@@ -124,35 +117,19 @@ def _highest_id(alias: str) -> int:
 
 
 def start_heartbeat() -> None:
-    if not _beating.locked():
-        start(_beat_while_held, "postroom-held-jobs")
+    _holder.keep_alive()
 
 
-def _beat_while_held() -> None:
+def _beat(name: str) -> None:
     """Tells the relays that this process lives. A young row needs no heartbeat, so most requests cause none."""
-    while _operations and _beating.acquire(blocking=False):
-        try:
-            sleep(HEARTBEAT_INTERVAL)
-            young_since = time.monotonic() - HEARTBEAT_INTERVAL
-            old = [operation for operation in _operations.copy() if operation.began < young_since]
-            for alias in {alias for operation in old for alias in operation.rows.copy()}:
-                _beat(alias)
-        finally:
-            _beating.release()
-
-
-def _beat(alias: str) -> None:
     application = current().database
     assert application is not None
-    with suppress(OutboxError), closing(application.open_outbox(alias)) as database:  # The next one may succeed.
-        database.beat(_process)
+    young_since = time.monotonic() - HEARTBEAT_INTERVAL
+    old = [operation for operation in _operations.copy() if operation.began < young_since]
+    for alias in {alias for operation in old for alias in operation.rows.copy()}:
+        with suppress(OutboxError), closing(application.open_outbox(alias)) as database:  # The next one may succeed.
+            database.beat(name)
 
 
-def _after_fork_in_child() -> None:
-    global _beating, _process
-    _operations.clear()
-    _beating = new_lock()
-    _process = secrets.token_hex(8)
-
-
-register_at_fork(after_in_child=_after_fork_in_child)
+_holder: Final = Holder(_operations, _beat)
+register_at_fork(after_in_child=_operations.clear)

@@ -4,15 +4,14 @@ The first commit stores a copy as held rows of the outbox, which relays skip whi
 deleted when the event is stored or discarded. After a crash, a relay publishes them instead.
 """
 
-import secrets
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final
 
 from msgspec import json, structs
 
-from postroom.base.databases.tables import HEARTBEAT_TIMEOUT, OUTBOX
-from postroom.base.system.threads import new_lock, sleep, start
+from postroom.base.databases.holder import Holder
+from postroom.base.databases.tables import OUTBOX
 from postroom.base.system.windows import register_at_fork
 from postroom.errors import OutboxError
 from postroom.extend import OutboxDatabase, Transaction
@@ -20,22 +19,17 @@ from postroom.extend import OutboxDatabase, Transaction
 from .binding import Binding
 from .outbox import NAME
 
-HEARTBEAT_INTERVAL: Final = HEARTBEAT_TIMEOUT / 6
-
-_process = secrets.token_hex(8)
 _stored: Final[dict[str, Binding]] = {}
 """The database of each copy, by its ``holder``."""
 _settled: Final[set[str]] = set()
-_beating = new_lock()
 
 
 def store(transaction: Transaction, binding: Binding, write: Callable[[Transaction], object]) -> str:
     """Calls ``write`` so that it stores a copy, and returns the copy's ``holder``."""
-    holder = f"{_process} {secrets.token_hex(8)}"
+    holder = _holder.new_token()
     write(structs.replace(transaction, broker=lambda: None, written=[], is_default_database=False, holder=holder))
     _stored[holder] = binding
-    if not _beating.locked():
-        start(_beat_while_stored, "postroom-held-jobs")
+    _holder.keep_alive()
     return holder
 
 
@@ -65,25 +59,14 @@ def _open(binding: Binding) -> OutboxDatabase:
     return OutboxDatabase.open(NAME, binding.outbox_engine.raw_connection)
 
 
-def _beat_while_stored() -> None:
+def _beat(name: str) -> None:
     """Tells the relays that this process lives."""
-    while _stored and _beating.acquire(blocking=False):
-        try:
-            sleep(HEARTBEAT_INTERVAL)
-            delete_settled()
-            for binding in set(_stored.copy().values()):
-                with suppress(OutboxError), closing(_open(binding)) as outbox:  # The next one may succeed.
-                    outbox.beat(_process)
-        finally:
-            _beating.release()
+    delete_settled()
+    for binding in set(_stored.copy().values()):
+        with suppress(OutboxError), closing(_open(binding)) as outbox:  # The next one may succeed.
+            outbox.beat(name)
 
 
-def _after_fork_in_child() -> None:
-    global _beating, _process
-    _stored.clear()
-    _settled.clear()
-    _beating = new_lock()
-    _process = secrets.token_hex(8)
-
-
-register_at_fork(after_in_child=_after_fork_in_child)
+_holder: Final = Holder(_stored, _beat)
+register_at_fork(after_in_child=_stored.clear)
+register_at_fork(after_in_child=_settled.clear)
