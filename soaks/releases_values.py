@@ -1,4 +1,4 @@
-"""The row ``values`` of the soak ``releases``: what a release has delivered, this source must deliver too."""
+"""The row ``values`` of the soak ``releases``: what a release has delivered faithfully, this source must too."""
 
 import base64
 import json
@@ -18,6 +18,8 @@ PHASES = ((APP, "begin"), WORKER, (APP, "resume"), WORKER)
 PHASE_TIMEOUT = 600.0
 WAYS = ("argument", "result", "step")
 FAULTS = ("newly_refused", "reply_refused", "arrives_differently", "wrong_result")
+CHANGES = ("would be read as", "would change", "cannot be imported")
+"""How a refusal says that the value would not arrive as it was sent."""
 MIN_VALUES = 100
 """How many values each source must deliver in each way, since a broken release would excuse every refusal."""
 
@@ -87,7 +89,8 @@ def find_fault(
         return None
     if arrived is None:
         delivered = [release.arrivals[job_id] for release in released if job_id in release.arrivals]
-        if sample["is_misread"] and sample["sent"] not in delivered:
+        would_change = sample["is_misread"] or any(words in current.refusal(job_id) for words in CHANGES)
+        if would_change and sample["sent"] not in delivered:
             return None
         if delivered:
             return "newly_refused", current.refusal(job_id)
@@ -96,9 +99,11 @@ def find_fault(
         return None
     if sample["is_misread"]:
         return "wrong_result", _describe_difference(sample["sent"], arrived)
-    latest = released[-1].arrivals.get(job_id)
-    if latest is not None and arrived != latest:
-        return "arrives_differently", _describe_difference(latest, arrived)
+    latest = released[-1].arrivals.get(job_id, {})
+    faithful = {path: part for path, part in latest.items() if sample["sent"].get(path) == part}
+    counterparts = {path: arrived.get(path, "missing") for path in faithful}
+    if counterparts != faithful:
+        return "arrives_differently", _describe_difference(faithful, counterparts)
     return None
 
 

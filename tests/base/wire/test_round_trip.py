@@ -15,6 +15,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from cryptography.fernet import Fernet
 from django.db.models import TextChoices
+from django.utils.datastructures import MultiValueDict
 from django.utils.functional import lazystr
 from django.utils.safestring import SafeString
 from pydantic import AfterValidator, BaseModel, Field, HttpUrl, PlainSerializer, RootModel, SecretStr, create_model
@@ -398,6 +399,22 @@ def test_an_sdks_unvalidated_reply_arrives_but_other_json_is_refused(postroom):
     assert echo.result(echo.enqueue(replies)) == replay_step(list[Completion], replies) == replies
     with pytest.raises(WrongPayload, match="Field required"):
         echo.enqueue([{"wrong": 1}])
+
+
+def test_the_result_of_a_removed_class_can_be_read_as_json():
+    class Vetoed(Rejected):
+        pass
+
+    stored = value_type(Rejected).store(Vetoed(by="ada"), sys.maxsize)
+    Vetoed.__qualname__ = "Other"
+    assert value_type(dict).decode(stored.body, stored.shape) == {"by": "ada"}
+
+
+def test_a_forms_values_do_not_become_lists(postroom):
+    form, echo = MultiValueDict({"name": ["ada"]}), declare_echo(dict)
+    with pytest.raises(WrongPayload, match="str would be read as list"):
+        echo.enqueue(form)
+    assert echo.result(echo.enqueue(form.dict())) == {"name": "ada"}
 
 
 def test_a_dict_that_its_union_reads_as_a_model_is_refused(postroom):

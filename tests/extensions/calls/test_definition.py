@@ -32,7 +32,7 @@ def test_a_tick_has_the_version_and_the_keys_of_a_call(postroom):
 
     assert declared("report").tick_headers == {h.VERSION: 2, h.LIMIT_KEY: "eu", h.LIMIT_BY: "region"}
     of_release_0_5 = Message("tick", b'{"due":"2026-01-01T00:00:00Z"}', {}, time.time())
-    assert registry.assignments()["report"].decode(of_release_0_5, time.time) == {}
+    assert registry.assignments()["report"].decode(of_release_0_5) == {}
     assert upgraded == []
 
 

@@ -18,7 +18,7 @@ from .class_names import find_class, stored_name
 from .codec import BadBody, codec_of_class, parse_exactly, to_json
 from .records import is_pydantic
 from .round_trip.changes import Path, ValueChange
-from .round_trip.expected import ExpectedType
+from .round_trip.expected import JSON_TYPES, ExpectedType
 from .round_trip.restoring import container_key, json_key, with_parts
 
 _KEY: Final = "exact"
@@ -69,9 +69,14 @@ def restore(value: Any, body: bytes, shape: str, expected: ExpectedType) -> Any:
         try:
             if name not in classes:
                 classes[name] = find_class(name, allowed_classes)
-                if classes[name] is None:
-                    raise BadBody(f"its class {name} cannot be imported, or the annotation does not allow it")
                 allowed_classes |= _expected_of_class(classes[name]).reachable_classes
+            if classes[name] is None:
+                if expected.reachable_classes <= JSON_TYPES:
+                    continue
+                raise BadBody(
+                    f"its class {name} cannot be imported, or the annotation does not allow it. Restore the class, "
+                    "or annotate the result as a dict or a list to read its JSON"
+                )
             container, key = _find_json([value], root, (0, *path))
             part = codec_of_class(classes[name]).decode(to_json(container[key]))
             value = _replace(value, path, part)

@@ -161,16 +161,15 @@ def _note_sets(
 
 def _all_parts(sent: list[Any], arriving: list[Any]) -> _Columns | None:
     """Returns the items or values of collections in one column, or None if they are few or cannot be paired."""
-    step_count = 0
-    if isinstance(sent[0], Mapping) and isinstance(arriving[0], dict):
-        step_count = len(set(chain.from_iterable(arriving)))
-        sent, arriving = (list(map(methodcaller("values"), column)) for column in (sent, arriving))
-    elif not (isinstance(sent[0], _COLLECTIONS) and isinstance(arriving[0], list | tuple)):
+    are_mappings = isinstance(sent[0], Mapping) and isinstance(arriving[0], dict)
+    are_sequences = isinstance(sent[0], _COLLECTIONS) and isinstance(arriving[0], list | tuple)
+    if not (are_mappings or are_sequences) or list(map(len, sent)) != list(map(len, arriving)):
         return None
-    lengths = list(map(len, sent))
-    if max(step_count, *lengths) <= MAX_LISTED_PARTS or lengths != list(map(len, arriving)):
+    step_count = len(set(chain.from_iterable(arriving))) if are_mappings else max(map(len, arriving))
+    if step_count <= MAX_LISTED_PARTS:
         return None
-    return list(chain.from_iterable(sent)), list(chain.from_iterable(arriving))
+    get_parts: Any = methodcaller("values") if are_mappings else iter
+    return list(chain.from_iterable(map(get_parts, sent))), list(chain.from_iterable(map(get_parts, arriving)))
 
 
 def _parts_by_step(sent: list[Any], arriving: list[Any]) -> Mapping[str | int, _Columns]:
