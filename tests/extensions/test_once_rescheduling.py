@@ -169,7 +169,7 @@ def test_requests_that_move_a_job_at_once_leave_one(anywhere, deployed, way):
     for kind in JOBS:
         replace(deployed, kind, way, "8", "end", 4)
     worker = anywhere.consumer("--all", app=APP)
-    anywhere.until(lambda: names(deployed).count("end") == len(JOBS))
+    anywhere.until(lambda: names(deployed).count("end") == len(JOBS) and set(JOBS) <= set(names(deployed)))
     anywhere.stop(worker)
     assert [name for name in names(deployed) if name != "end"] == sorted(JOBS)
 
