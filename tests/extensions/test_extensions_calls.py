@@ -415,7 +415,6 @@ def annotated_values(draw, depth=2):
     return list[annotation], [value, *others], refused
 
 
-@pytest.mark.medium
 @settings(
     max_examples=long_runs.size(40, 400),
     derandomize=True,

@@ -93,7 +93,7 @@ FOREIGN_OPTIONS = {
     "Temporal": "backoff_coefficient cron_schedule execution_timeout heartbeat_timeout id_reuse_policy "
     "initial_interval maximum_attempts maximum_interval memo non_retryable_error_types run_timeout "
     "schedule_to_close_timeout schedule_to_start_timeout search_attributes start_to_close_timeout task_timeout",
-    "Oban": "fields keys local_limit partition period replace scheduled_at states tags unique worker",
+    "Oban": "fields keys local_limit partition period scheduled_at states tags unique worker",
 }
 SAME_MEANING = {
     "at": "eta scheduled_at",

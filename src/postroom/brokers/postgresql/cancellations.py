@@ -4,8 +4,8 @@ Deleting the event at once would lock its row until the commit, and a consumer t
 would wait for that long. So the transaction only inserts a row into ``cancellations``. A deferred trigger deletes the
 event, and that row, during the commit. The table never has a committed row, and no process has to see the commit.
 
-Two open transactions do not see each other's new events. So the triggers of one queue take turns, and the later
-commit sees both.
+Two open transactions do not see each other's new events. So the triggers take turns, and the later commit sees both.
+All queues share the lock, because two transactions could otherwise wait for each other.
 """
 
 from typing import Final
@@ -35,9 +35,7 @@ DECLARE
     prefetched float8;
 BEGIN
     DELETE FROM postroom.cancellations WHERE seq = NEW.seq;
-    PERFORM pg_advisory_xact_lock(CAST(CAST(
-        'x' || encode(sha256(convert_to(TG_TABLE_SCHEMA || ' cancel ' || queue_name, 'UTF8')), 'hex')
-    AS bit(64)) AS bigint));
+    PERFORM pg_advisory_xact_lock(hashtextextended(TG_TABLE_SCHEMA || ' cancel', 0));
     IF NEW.how = 'supersede' THEN
         lanes := queue_name || ARRAY(SELECT queue_name || unnest(string_to_array('{_SUFFIXES}', ',')));
         SELECT max(published) INTO latest FROM (

@@ -213,7 +213,7 @@ def _inserts(calls: list[PublishCall]) -> Iterator[Statement]:
     """Yields the statements that insert the messages of these calls, one for each table, and those that delete the
     events that they supersede."""
     superseded = [(call.queue, event.id) for call in calls for event in call.messages if supersedes(event.headers)]
-    for queue, event_id in sorted(superseded):  # The commit locks the queues in this order.
+    for queue, event_id in superseded:
         yield SUPERSEDE.format("$1", "$2"), (queue, arrays.text(event_id))
     if len(calls) == 1 and len(calls[0].messages) == 1 and _statement(calls[0]) is _EVENTS:
         (message,) = calls[0].messages

@@ -89,11 +89,11 @@ def _replays(
         return
     destination_in_flow.set(lambda is_restart: None)
     for lookahead in lookaheads(definition, attempt, journal):
-        yield lookahead, definition.job.decode(journal.event, attempt.clock)
+        yield lookahead, definition.job.decode(journal.event)
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
     destination_in_flow.set(execution.output_destination)
-    yield execution, definition.job.decode(journal.event, attempt.clock)
+    yield execution, definition.job.decode(journal.event)
 
 
 def _refuse_unfinished(definition: Definition, returned: Any) -> Any:
