@@ -42,7 +42,8 @@ def send(event: Invite) -> None:
 
 WITHOUT_JITTER = """
 from postroom.base.policy import verdict
-verdict.backoff = lambda failures, first, chance, original=verdict.backoff: original(failures, first, 1.0)
+backoff = verdict.backoff
+verdict.backoff = lambda failures, first, chance, *ceiling: backoff(failures, first, 1.0, *ceiling)
 """
 
 PATIENT_FLUSH = f"""

@@ -200,6 +200,16 @@ def test_a_session_that_has_only_read_discards_nothing_after_an_exception(shop: 
     assert (shop.arrived(), caplog.messages) == (["job"], [])
 
 
+@on_postgres
+def test_a_read_only_transaction_enqueues_after_its_commit(shop: Shop) -> None:
+    bind(shop.engine)
+    with Session(shop.engine) as session:
+        session.connection(execution_options={"postgresql_readonly": True}).execute(select(Order))
+        shop.publish("job")
+        session.commit()
+    assert shop.arrived() == ["job"]
+
+
 @on_sqlite
 @each_statement
 @pytest.mark.parametrize("kind", ["plain", "scoped", "connection", "Flask"])

@@ -213,6 +213,8 @@ def _store_copies(events: list[HeldOperation], transaction: Transaction) -> None
 def _has_place(session: Session, binding: Binding) -> bool:
     """Returns whether events can be written into the session's transaction. If not, they stay held, and
     ``committed`` publishes them. No relay could read the outbox of a database in memory."""
+    if any(mark.connection.get_execution_options().get("postgresql_readonly") for mark in writes_of(session).marks):
+        return False
     if current().test_relay is not None:
         return True
     return binding.bind_in(session) is not None and not binding.is_in_memory

@@ -289,9 +289,11 @@ def test_a_cancelled_event_never_runs(app: Application, books: Books, postroom: 
     publish("single", 1, "A")
     publish("single", 2, "B")
     assert cancel_event("single", "A") is True
-    publish("single", 1, "A")
     postroom.drain()
     assert (entries(app), cancel_event("single", "B")) == ([2], False)
+    publish("single", 3, "A")
+    postroom.drain()
+    assert entries(app) == [2, 3]
 
 
 def test_a_kept_result_is_stored_with_the_record(

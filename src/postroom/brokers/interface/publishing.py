@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from postroom.base.wire.message import Message
@@ -42,6 +43,11 @@ class Publishing(ABC):
 
         Stops at the first window that fails. Raises NotPublished, or PublishUnknown if the outcome of any message is
         unknown. The error lists the unpublished messages."""
+
+    def publishing_together(self) -> AbstractContextManager[None]:
+        """Surrounds many calls of ``publish``, so that they can share work, which is then done at the end of the
+        block. Raises BrokerError there, although the messages are published."""
+        return nullcontext()
 
     @abstractmethod
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:

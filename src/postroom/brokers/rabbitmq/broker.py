@@ -7,8 +7,10 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 from msgspec import structs
 
@@ -77,6 +79,9 @@ LOOKUP_RETRY_DELAY = 30.0
 CANCEL_TIMEOUT = 5.0
 """Seconds to wait for the publisher confirm of an entry in the stream of cancelled events."""
 
+_superseding: Final[ContextVar[dict[str, list[Message]] | None]] = ContextVar("postroom_superseding", default=None)
+"""Inside ``publishing_together``, the events of each queue that supersede others."""
+
 
 class RabbitMQBroker(Broker):
     """The broker at ``url`` (see ``address.parse``). Raises SettingsError if the URL is malformed. ``program`` is
@@ -131,12 +136,27 @@ class RabbitMQBroker(Broker):
         if superseding := [message for message in messages if supersedes(message.headers)]:
             self._delete_superseded(queue, superseding)
 
+    @contextmanager
+    def publishing_together(self) -> Iterator[None]:
+        """Reads the delayed events only once for all that are superseded. Consumers drop those meanwhile."""
+        superseding: dict[str, list[Message]] = {}
+        token = _superseding.set(superseding)
+        try:
+            yield
+        finally:
+            _superseding.reset(token)
+            for queue, messages in superseding.items():
+                self._request(delayed_events.keep_latest, self._reader, queue, messages)
+
     def _delete_superseded(self, queue: str, messages: Sequence[Message]) -> None:
         """Deletes the other events with the ids of these. They are published first, so that a failure loses none."""
         try:
             for message in messages:
                 self._delete_on_arrival(queue, message.id, math.nextafter(message.published, 0))
-                self._request(delayed_events.keep_latest, self._reader, queue, message)
+            if (superseding := _superseding.get()) is None:
+                self._request(delayed_events.keep_latest, self._reader, queue, messages)
+            else:
+                superseding.setdefault(queue, []).extend(messages)
         except BrokerError as error:
             text = f"{queue} {messages[0].id} is enqueued, but the job that it replaces may run too: {error}"
             if isinstance(error, Unsupported):  # An outbox must not send the events again, because that cannot help.

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from postroom.base.wire import headers as h
@@ -52,20 +52,20 @@ async def delete_delayed(
     return deleted
 
 
-async def keep_latest(connection: AMQPConnection, reader: CarefulReader, queue: str, new: Message) -> None:
-    """Deletes the delayed events with the id of ``new``, except the one that was published last. Each of several
-    concurrent callers has published its event before, so the last one to read sees them all."""
-    latest = new.published
+async def keep_latest(connection: AMQPConnection, reader: CarefulReader, queue: str, new: Sequence[Message]) -> None:
+    """Deletes the delayed events with the ids of ``new``, except the one of each id that was published last. Each of
+    several concurrent callers has published its events before, so the last one to read sees them all."""
+    own = {event.id: event.published for event in sorted(new, key=lambda event: event.published)}
+    latest = dict(own)
 
     def is_superseded(event: Message) -> bool:
-        nonlocal latest
-        if event.id != new.id:
+        if event.id not in latest:
             return False
-        latest = max(latest, event.published)
-        return event.published < latest
+        latest[event.id] = max(latest[event.id], event.published)
+        return event.published < latest[event.id]
 
     await delete_delayed(connection, reader, queue, is_superseded)
-    if latest > new.published:  # The first pass may have kept events before it came to the latest.
+    if latest != own:  # The first pass may have kept events before it came to the latest.
         await delete_delayed(connection, reader, queue, is_superseded)
 
 

@@ -2,6 +2,7 @@
 
 import logging
 import random
+from contextlib import nullcontext
 from enum import Enum, auto
 from itertools import groupby
 from math import ceil
@@ -56,32 +57,36 @@ def publish_rows(database: OutboxDatabase, rows: list[OutboxRow]) -> tuple[int, 
     """Publishes rows in order until ``publish_timeout`` is over, and deletes those that the broker has confirmed.
     Returns their number, and the error if there was one. Consecutive rows that are due in the same tenth of a second
     are published together. A row that cancels an event is carried out in its turn."""
-    deadline = monotonic() + publish_timeout()
     confirmed = [row for row in rows if _mark(database, row) in _undeleted] if _undeleted else []
     unpublished_rows = [row for row in rows if _mark(database, row) not in _undeleted] if _undeleted else rows
     failure: BrokerError | None = None
-    for (queue, due, cancel), group in groupby(
-        unpublished_rows, key=lambda row: (row.queue, _due(row), row.meta.cancel)
-    ):
+    try:
+        with broker().publishing_together() if unpublished_rows else nullcontext():
+            _publish_in_order(unpublished_rows, confirmed)
+    except BrokerError as error:
+        failure = error
+    _delete(database, confirmed)
+    return len(confirmed), failure
+
+
+def _publish_in_order(rows: list[OutboxRow], confirmed: list[OutboxRow]) -> None:
+    """Appends each row that the broker has confirmed to ``confirmed``. Raises BrokerError."""
+    deadline = monotonic() + publish_timeout()
+    for (queue, due, cancel), group in groupby(rows, key=lambda row: (row.queue, _due(row), row.meta.cancel)):
         part = list(group)
         # The delay never exceeds the requested one, even if this machine's clock is behind the publisher's.
         delay = max(0.0, due - max(time(), part[0].message.published)) if due else 0.0
         try:
             if cancel:
-                _cancel(part)
+                _cancel(part)  # After an error, repeating a cancellation is harmless.
             else:
                 deliver(queue, [row.message for row in part], delay, is_forwarded=True)
         except PublishError as error:
-            failure = error
-            part = [row for row in part if row.message.id not in error.unpublished]
-        except BrokerError as error:  # repeating a cancellation is harmless
-            failure = error
-            part = []
+            confirmed += [row for row in part if row.message.id not in error.unpublished]
+            raise
         confirmed += part
-        if failure is not None or monotonic() >= deadline:
-            break
-    _delete(database, confirmed)
-    return len(confirmed), failure
+        if monotonic() >= deadline:
+            return
 
 
 def _cancel(rows: list[OutboxRow]) -> None:

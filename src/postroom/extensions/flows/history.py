@@ -226,7 +226,9 @@ class History:
     def refuse_shifted(self, pause: ResultRow) -> NoReturn:
         """Raises FlowChanged for the checkpoint of a sleep or a wait that another call would take."""
         self._refuse(
-            pause, f"began at another place, so a sleep or a wait was added, removed or moved. {_USE_PATCHED}"
+            pause,
+            "began at another place, so a sleep or a wait was added, removed or moved, or depends on something that "
+            f"the flow reads outside a step, such as the clock. {_USE_PATCHED}",
         )
 
     def next_wait(self, base: str, names: Sequence[str]) -> tuple[str, ResultRow | None]:
