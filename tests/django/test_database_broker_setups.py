@@ -199,7 +199,9 @@ class Merging(PostroomMixin, SimpleTestCase):
     databases = {"default"}
 
     def test_it(self):
-        async def enqueue(tenant): await render.aenqueue(tenant, 7)
+        async def enqueue(tenant):
+            await render.aenqueue(tenant, 7)
+            await render.with_options(outbox=False).aenqueue(tenant, 7)
         for tenant in ("first", "second"):
             with schema_context(tenant):
                 render.enqueue(tenant, 7)
