@@ -23,13 +23,12 @@ if "mysql" in DATABASES["default"]["ENGINE"]:
     pymysql.install_as_MySQLdb()
 INSTALLED_APPS = ["postroom.django", "postroom.processors.tasks"]
 POSTROOM = {{"BROKER": {broker!r}}}
-TASKS = {{"default": {{"BACKEND": "postroom.processors.tasks.PostroomBackend"}}}}
+TASKS = {{"default": {{"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {{"max_attempts": 10}}}}}}
 """
 TASKS = """
 import time
 import django
 from django.db import connection, transaction
-from postroom import Retry
 from postroom.processors.tasks.models import StoredResult
 if django.VERSION >= (6, 0):
     from django.tasks import task
@@ -42,13 +41,13 @@ running, postponed = set(), set()
 def wait(text, reads=False):
     if text.startswith("0") and text not in postponed:
         postponed.add(text)
-        raise Retry(0.01)
+        raise ConnectionError
     if reads:
         StoredResult.objects.count()
     running.add(text)
     time.sleep(0.1)
     seen = {"text": text, "running": len(running), "connected": connection.connection is not None}
-    running.remove(text)
+    running.discard(text)
     return seen
 
 @task

@@ -32,9 +32,9 @@ def fields(question: Question) -> tuple[str, str, str]:
 
 def question_of(queue: str, event: str, how: str) -> Question:
     """Returns the question that has these ``fields``."""
-    how, _, requested_at = how.partition(" ")
-    if requested_at:
-        return CancelQuestion(queue, event, how, float(requested_at))
+    mode, _, requested_at = how.partition(" ")
+    with suppress(ValueError):  # Other questions have no time.
+        return CancelQuestion(queue, event, mode, float(requested_at))
     return event_question(queue, event, how) if how else ReportQuestion.from_words(queue.split())
 
 
