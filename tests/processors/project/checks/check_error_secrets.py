@@ -43,6 +43,8 @@ Stored = Callable[[], str]
 @pytest.fixture
 def stored(postroom: Any, settings: Any, db: None) -> Iterator[Stored]:
     """Starts the SDK. The function runs the workers, and returns all that they have stored and mailed."""
+    collect._site.reset()  # The collector outlives a test, and may still have the errors of an earlier one.
+    collect._public.reset()
     settings.ERRORS_MAIL_TO = ["admin@example.com"]
     settings.EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
     sentry_sdk.init(
