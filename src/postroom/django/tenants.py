@@ -8,6 +8,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.stored_keys import has_unique_key
 from postroom.extend import Extension
 
 
@@ -17,8 +18,7 @@ class TenantSchemas(Extension):
     @contextmanager
     def around_publish(self, queue: str, messages: list[Message]) -> Iterator[None]:
         for message in messages:
-            is_unique = h.UNIQUE_BY in message.headers or h.UNIQUE_KEY in message.headers
-            if is_unique and (schema := selected_schema()):
+            if has_unique_key(message.headers) and (schema := selected_schema()):
                 message.headers.setdefault(h.TENANT_SCHEMA, schema)
         yield
 

@@ -150,7 +150,7 @@ def note_transaction(transaction: SessionTransaction) -> None:
 
 
 def note_close(session: Session) -> None:
-    """Checks a session that is closed after its handler has returned, as by Flask's teardown."""
+    """Checks a session that is closed after its handler has returned. Flask's teardown does that."""
     event = running.get()
     if event is not None and event.has_returned and writes_of(session).evidence > Evidence.ONLY_READS:
         event.check(session)

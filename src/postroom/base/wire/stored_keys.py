@@ -136,6 +136,10 @@ def labelled_key(label: str, key: str) -> str:
     return bounded_key(f"{label}={key}")
 
 
+def has_unique_key(headers: Headers) -> bool:
+    return h.UNIQUE_BY in headers or h.UNIQUE_KEY in headers
+
+
 def tenant_suffix(headers: Headers) -> str:
     """Returns what tells the unique keys of an event's tenant from those of others, or "" if it has no tenant."""
     suffix = ""

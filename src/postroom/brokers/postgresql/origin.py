@@ -15,6 +15,6 @@ STORE: Final = Store(
         *work_in_results("postroom.results"),
     ),
     in_use=f"EXISTS ({LIVE})",
-    # As after a crash, the next epoch discards the sessions, claims and positions.
+    # The next epoch then discards the sessions, claims and positions, as it does after a crash.
     reset="DELETE FROM postroom.lines; DELETE FROM postroom.epoch;",
 )

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from postroom.base.system.threads import is_service_thread, refuse_on_a_loop, start
-from postroom.base.wire.headers import NOT_BEFORE, UNIQUE_BY, UNIQUE_KEY
+from postroom.base.wire.headers import NOT_BEFORE
 from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
 from postroom.base.wire.reserved_names import CONTROLS
-from postroom.base.wire.stored_keys import add_tenant_to_unique_key
+from postroom.base.wire.stored_keys import add_tenant_to_unique_key, has_unique_key
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.abilities import keeps_lines
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
@@ -318,7 +318,7 @@ async def asend_messages(
         await database.apublish(queue, messages, delay)
     else:
         # A unique key includes the tenant, which only the thread of the application's database may know.
-        is_unique = any(UNIQUE_BY in message.headers or UNIQUE_KEY in message.headers for message in messages)
+        is_unique = any(has_unique_key(message.headers) for message in messages)
         send = partial(_send_messages, queue, messages, delay, outbox, None)
         await in_thread(send, connection, outbox=outbox or is_unique)
     await current().workers.after_enqueue_async()
