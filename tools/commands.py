@@ -126,7 +126,8 @@ def _flags(verb: str, arguments: list[argparse.Action], described: dict[str, str
 def _arguments(add: Callable[[argparse.ArgumentParser], None]) -> list[argparse.Action]:
     parser = argparse.ArgumentParser(add_help=False)
     add(parser)
-    return parser._actions  # argparse has no public way to list them
+    actions = parser._actions  # argparse has no public way to list them
+    return [action for action in actions if action.help != argparse.SUPPRESS]
 
 
 def _name(argument: argparse.Action) -> str:

@@ -43,7 +43,7 @@ READY = b"."
 SHOWN_LINES = 40
 PRELOADED = (
     *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
-    *("postroom.cli.worker", "postroom.cli.consumer_options"),
+    "postroom.cli.worker",
     *(
         "postroom.core.consumer.consumer",
         "postroom.core.executor.async_handlers",

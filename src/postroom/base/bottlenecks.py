@@ -23,7 +23,6 @@ def _raise_default_ceiling(queue: QueueTraits) -> str:
 
 _REASONS: Final[dict[str, tuple[str, list[Remedy]]]] = {
     Bottleneck.DECLARED: ("as declared", [_raise_size_or_add_worker]),
-    Bottleneck.PROCESS_QUEUE: ("the default of process_queue", ["start postroom worker instead, which sizes itself"]),
     Bottleneck.POOL: ("which fills the pool", ["raise --processes or --threads"]),
     Bottleneck.STARTING: ("and runs more as long as that does not slow its jobs down", [advice.fix_size]),
     Bottleneck.SLOWER: ("because higher concurrency slowed its jobs down", [advice.limit_load, advice.fix_size]),

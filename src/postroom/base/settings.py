@@ -20,8 +20,7 @@ TEST_BROKER: Final = "memory://postroom-testing"
 """The queues of a test, which exist only in the memory of its process."""
 OVERRIDDEN_BROKER: Final = "POSTROOM in override_settings"
 """The source of the settings while Django's ``override_settings`` names another broker than the project does."""
-DEFAULT_GRACE: Final = 8.0  # seconds for running events to finish at shutdown
-WORKER_GRACE: Final = 25.0  # the same for `postroom worker`; Heroku and Kubernetes kill a process after 30 s
+DEFAULT_GRACE: Final = 25.0  # seconds for running events at shutdown; Heroku and Kubernetes kill a process after 30
 MAX_GRACE: Final = 3600.0
 DJANGO = "django"
 """The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""
@@ -102,7 +101,7 @@ class Settings(Struct):
     history_days: float | None = None
     history_size: int | None = None
     keep_details: DetailLevel = DetailLevel.NOTHING
-    worker: bool = False
+    worker: bool = True
     base_dir: str = ""
     sources: dict[str, str] = {}
 
@@ -140,18 +139,6 @@ SETTINGS = tuple(
 """The names of the settings that the application, environment variables and flags can set."""
 
 MIN_SECRET_LENGTH = 32
-
-
-WORKER_ADVICE = (
-    "process_queue runs one job of a queue at a time by default; turn on the setting worker, or add --worker to run"
-    " jobs side by side"
-)
-"""What ``run`` and ``deploy`` say to an application with jobs, unless an option has chosen how they run."""
-
-
-def default_grace(is_worker: bool) -> float:
-    """Returns the grace period of ``postroom worker``, or else that of ``process_queue``."""
-    return WORKER_GRACE if is_worker else DEFAULT_GRACE
 
 
 def names_database(broker: str) -> bool:
@@ -322,12 +309,12 @@ def _parse_keep_details(value: object, source: str) -> DetailLevel:
 
 
 def _parse_worker(value: object, source: str) -> bool:
-    text = str(value).lower()
-    if text in ("true", "1", "yes", "on"):
+    if str(value).lower() in ("true", "1", "yes", "on"):
         return True
-    if text in ("false", "0", "no", "off"):
-        return False
-    raise SettingsError(f"worker from {source} is {masked(repr(value)):.80}: give True for postroom worker, or False")
+    raise SettingsError(
+        f"worker from {source} is {masked(repr(value)):.80}, but every worker runs jobs side by side: remove this"
+        " setting, and declare limit=1 on a job that must run one at a time"
+    )
 
 
 def _parse_programs(value: object, source: str) -> dict[str, list[str]]:

@@ -289,7 +289,7 @@ def _project_sources(app: Celery) -> Iterator[tuple[str, bytes]]:
 
 def _check_unnamed_queues(broker: Broker) -> Iterator[Finding]:
     """Yields a problem for each Celery queue that has waiting tasks, no consumer and no declared handler. Only a call
-    has named such a queue, so ``process_queue --all`` does not consume it."""
+    has named such a queue, so ``postroom worker`` does not consume it."""
     celery_queues = [name for name in broker.queues() if name.startswith(CELERY_PREFIX)]
     unassigned = [name for name in celery_queues if name not in assignments()]
     for name, figures in broker.all_figures(unassigned).items():

@@ -162,7 +162,7 @@ class CeleryExtension(Extension):
 
     @property
     def _policy(self) -> QueuePolicy:
-        """The preset that makes a consumer run tasks as Celery's worker does."""
+        """The policy that makes a consumer run tasks as Celery's worker does."""
         pool = PoolRequest()
         if self._lifecycle is not None:
             pool = PoolRequest(processes=self._lifecycle.concurrency, threads=self._lifecycle.threads)

@@ -9,12 +9,12 @@ import shlex
 import sys
 from typing import Any
 
-from postroom.base.settings import DJANGO, WORKER_ADVICE
+from postroom.base.settings import DJANGO
 from postroom.base.url import masked
 
 from .app_and_broker import application_for
 from .errors import UsageError
-from .input import add_consumer_choice, asks_for_worker, ceiling_flags, pool_flags
+from .input import add_worker_size_and_grace, ceiling_flags, pool_flags
 from .main import add_common_arguments
 
 OUTPUTS = ("supervisor", "systemd", "kubernetes", "cron", "nagios", "prometheus")
@@ -54,14 +54,14 @@ def add_arguments(parser: Any) -> None:
         "Commands must then name each program",
     )
     selection = parser.add_mutually_exclusive_group()
-    selection.add_argument("--group", metavar="NAME", help="with --worker: print only a service for this group")
+    selection.add_argument("--group", metavar="NAME", help="print only a service for this group")
     selection.add_argument(
         "--exclude",
         metavar="NAME",
         action="append",
-        help="with --worker: leave this group or queue to another service; can be repeated",
+        help="leave this group or queue to another service; can be repeated",
     )
-    add_consumer_choice(parser)
+    add_worker_size_and_grace(parser)
 
 
 def run(args: Any) -> None:
@@ -77,17 +77,10 @@ def run(args: Any) -> None:
         raise UsageError(f"--group and --exclude are for {', '.join(SUPERVISORS)}, not for {args.output}")
     ceiling = ceiling_flags(args)
     app = application_for(args)
-    from postroom.core.queues import registry
-    from postroom.core.runtime.runtime import settings
     from postroom.operate.deploy.files import deployment_files
     from postroom.operate.import_application import load_application
 
     module = load_application(app)
-    is_worker = asks_for_worker(args) or settings().worker
-    if selects_jobs and not is_worker:
-        raise UsageError(
-            "--group and --exclude select the jobs of postroom worker: add --worker, or turn on the setting worker"
-        )
     files, warning = deployment_files(
         args.output,
         app,
@@ -97,31 +90,26 @@ def run(args: Any) -> None:
         env_file=args.env_file,
         pool=pool_flags(args),
         grace=args.grace,
-        is_worker=is_worker,
         ceiling=ceiling,
         group=args.group,
         excluded=args.exclude or (),
         image=args.image,
         namespace=args.kubernetes_namespace,
         separate_programs=args.separate_programs,
-        deploy_flags=_repeat_flags(args, is_worker=is_worker),
+        deploy_flags=_repeat_flags(args),
     )
     print(files, end="")
     if warning:
         print(warning, file=sys.stderr)
-    has_chosen = is_worker or pool_flags(args) or settings().sources["worker"] != "default"
-    if args.output in SUPERVISORS and not has_chosen and registry.has_jobs():
-        print(WORKER_ADVICE, file=sys.stderr)
 
 
-def _repeat_flags(args: argparse.Namespace, *, is_worker: bool) -> str:
+def _repeat_flags(args: argparse.Namespace) -> str:
     """Returns the given flags for a shell, each after a space. The parser lists them, so none can be forgotten."""
     parser = argparse.ArgumentParser()
     add_common_arguments(parser)
     add_arguments(parser)
     names = vars(parser.parse_args([args.output]))
     options = {name: getattr(args, name) for name in names if name != "output"}
-    options["worker"] = is_worker
     if hasattr(args, "django_options"):
         options |= args.django_options
         if args.app == DJANGO:  # manage.py has added this flag itself.

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from postroom.base.settings import DEFAULT_GRACE, WORKER_GRACE, size_in_bytes
+from postroom.base.settings import DEFAULT_GRACE, size_in_bytes
 from postroom.base.text.printable import show
 from postroom.base.url import masked
 
@@ -54,38 +54,28 @@ def add_pool_size(parser: Any) -> None:
     )
 
 
-def add_consumer_choice(parser: Any) -> None:
-    """Adds the options of ``run`` and ``deploy`` that choose the consumer and its grace period."""
-    parser.add_argument(
-        "--worker",
-        action="store_true",
-        help="start postroom worker, which sizes itself, instead of process_queue. The setting worker does the same",
-    )
+def add_worker_size_and_grace(parser: Any) -> None:
+    """Adds the options of ``run`` and ``deploy`` that they pass on to the worker."""
+    parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)  # It has no effect.
     parser.add_argument(
         "--max-concurrency",
         metavar="N",
         type=up_to(1000),
-        help="passed on to postroom worker, as the most jobs of one queue that run at a time; implies --worker",
+        help="passed on to postroom worker, as the most jobs of one queue that run at a time",
     )
     add_pool_size(parser)
     parser.add_argument(
         "--grace",
         metavar="SECONDS",
         type=seconds,
-        help=f"time for running jobs to finish at shutdown. By default it is {DEFAULT_GRACE:g}, or "
-        f"{WORKER_GRACE:g} with --worker, or the longest timeout that a job declares, up to an hour. "
-        "Celery's tasks get an hour",
+        help=f"time for running jobs to finish at shutdown. By default it is {DEFAULT_GRACE:g}, or the "
+        "longest timeout that a job declares, up to an hour. Celery's tasks get an hour",
     )
 
 
 def pool_flags(args: Any) -> list[str]:
-    """Returns the given options of ``add_pool_size``, for the command line of ``process_queue``."""
+    """Returns the given options of ``add_pool_size``, for the command line of ``worker``."""
     return [f"--{name}={value}" for name in ("processes", "threads") if (value := getattr(args, name)) is not None]
-
-
-def asks_for_worker(args: argparse.Namespace) -> bool:
-    """Returns whether the options of ``add_consumer_choice`` choose ``postroom worker``."""
-    return bool(args.worker or args.max_concurrency)
 
 
 def ceiling_flags(args: argparse.Namespace) -> list[str]:

@@ -1,21 +1,12 @@
-"""Runs the jobs of one or more queues until SIGTERM or Ctrl-C.
+"""Starts ``postroom worker``, and takes the flags of Zulip's command as well.
 
-By default it runs one job of each queue at a time, as Zulip does; ``worker`` runs as many as it can. Choose the
-queues with --all, --shared, --queue or -Q.
-
-SIGUSR1 acts like SIGTERM. A second SIGTERM, or SIGQUIT, ends the grace period.
-
-SIGHUP reloads your code: new executors take over when they are ready, and if they cannot start, the old code keeps
-running. A process that was started in a terminal stops on SIGHUP instead.
-
-Restart the worker after upgrading Postroom. Otherwise it may stop gracefully with status 1 when it next imports your
-code.
+Choose the queues with --all, --shared, --queue or -Q. SIGUSR1 acts like SIGTERM.
 """
 
 import os
 from typing import Any
 
-from .consumer_options import add_consumer_options, celery_queues, run_consumer
+from . import worker
 
 
 def add_arguments(parser: Any) -> None:
@@ -29,7 +20,7 @@ def add_arguments(parser: Any) -> None:
     selection.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
     selection.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     parser.add_argument("--worker_num", metavar="N", type=int, help="what worker classes see as self.worker_num")
-    add_consumer_options(parser, is_worker=False)
+    worker.add_options(parser)
 
 
 def run(args: Any) -> int:
@@ -39,9 +30,9 @@ def run(args: Any) -> int:
     if args.queue_name is not None:
         queues = [args.queue_name]
     if args.queues is not None:
-        queues = celery_queues(args.queues)
+        queues = worker.celery_queues(args.queues)
     if args.worker_num is not None:
         from postroom.core.queues.class_attributes import WORKER_NUM
 
         os.environ[WORKER_NUM] = str(args.worker_num)
-    return run_consumer(args, QueueSelection(queues=queues, only_shared=args.shared), is_worker=False)
+    return worker.serve(args, QueueSelection(queues=queues, only_shared=args.shared))

@@ -1,8 +1,8 @@
 """Runs a worker for all queues, together with the other programs in the settings, and restarts any that exit.
 
-Use it for development and small servers. It also runs a live server if the application needs one, and beside
-``process_queue`` a relay. The setting ``programs`` lists the other programs. They stop together, and one that has
-not exited 5 seconds after the grace period is killed.
+Use it for development and small servers. It also runs a live server if the application needs one. The setting
+``programs`` lists the other programs. They stop together, and one that has not exited 5 seconds after the grace
+period is killed.
 
 SIGHUP stops them too. Under nohup it reloads the worker instead, and the other programs keep running.
 """
@@ -11,7 +11,7 @@ import os
 from typing import Any
 
 from .app_and_broker import application_for
-from .input import add_consumer_choice, asks_for_worker, ceiling_flags, pool_flags
+from .input import add_worker_size_and_grace, ceiling_flags, pool_flags
 
 
 def add_arguments(parser: Any) -> None:
@@ -24,7 +24,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--json", action="store_true", help="print one JSON object per line, with the program that it came from"
     )
-    add_consumer_choice(parser)
+    add_worker_size_and_grace(parser)
 
 
 def run(args: Any) -> None:
@@ -39,13 +39,4 @@ def run(args: Any) -> None:
     from .supervise import run as supervise
 
     reset_inherited_signals()
-    asyncio.run(
-        supervise.run(
-            app,
-            is_worker=asks_for_worker(args),
-            grace=args.grace,
-            pool=size_flags,
-            reload=args.reload,
-            as_json=args.json,
-        )
-    )
+    asyncio.run(supervise.run(app, grace=args.grace, pool=size_flags, reload=args.reload, as_json=args.json))

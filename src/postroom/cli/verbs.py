@@ -8,7 +8,7 @@ from postroom.core.runtime.runtime import current
 GROUPS = {
     "Start processes": {
         "worker": "run jobs until SIGTERM, as many at a time as this machine can",
-        "process_queue": "the same with Zulip's defaults: one job of each queue at a time",
+        "process_queue": "the same, with the flags of Zulip's command",
         "run": "run a worker for all queues, together with the other programs of the settings",
         "relay": "send the jobs that wait in the outbox to the broker",
         "live": "serve live events to browsers",

@@ -7,14 +7,12 @@ from pathlib import Path
 
 from django.apps import apps
 from django.conf import settings as django_settings
-from django.core.management import get_commands, load_command_class
 
 from postroom.base.settings import DJANGO
 from postroom.extend import settings
 from postroom.operate.deploy.plan import Programs
 
 from .manage import VARIABLE, started_by
-from .management.commands import process_queue
 
 
 def programs() -> Programs:
@@ -40,13 +38,7 @@ def programs() -> Programs:
         import_environment={VARIABLE: worker_command} if has_manage else {},
         written=_find_writable_folders(),
         mail_server=[*command, "mail_server"] if apps.is_installed("postroom.processors.inbound_mail") else [],
-        shadowed=has_manage and _is_shadowed(),
     )
-
-
-def _is_shadowed() -> bool:
-    """Returns whether ``manage.py process_queue`` is the project's own command, and not ours or a subclass of it."""
-    return not isinstance(load_command_class(get_commands()["process_queue"], "process_queue"), process_queue.Command)
 
 
 def _settings_variant() -> str:

@@ -61,7 +61,7 @@ def remember() -> None:
     if command in (["process_queue"], ["postroom"]) or not settings.SETTINGS_MODULE:
         os.environ[VARIABLE] = json.dumps(command_line, ensure_ascii=False)
     elif program := started_by():  # by a command of the project's own, which has called ours
-        os.environ[VARIABLE] = json.dumps([*program, "postroom", "process_queue", "--all"], ensure_ascii=False)
+        os.environ[VARIABLE] = json.dumps([*program, "postroom", "worker"], ensure_ascii=False)
 
 
 def started_by() -> list[str]:

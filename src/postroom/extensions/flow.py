@@ -124,8 +124,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             A child flow, a ``Queue`` or a job with options needs its own key, and the worker warns if it has none.
         priorities: The flows may have any ``priority``. A key or a limit allows that anyway.
         concurrency: How many flows execute at once in each process, up to 1,000. Without it and ``processes``,
-            ``postroom worker`` chooses both by itself, and ``process_queue`` by default executes one flow at a time.
-            If you give only one of the two, the other is 1.
+            ``postroom worker`` chooses both by itself. If you give only one of the two, the other is 1.
         processes: How many of a worker's processes execute these flows, up to 256. See ``concurrency``.
         max_concurrency: The most flows that one worker executes at once, if it chooses the size. The default is 64.
         thread_safe: False executes each flow alone in its process. It excludes ``concurrency`` above 1.

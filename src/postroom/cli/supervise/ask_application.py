@@ -36,8 +36,6 @@ class Application(Struct):
     needed_grace: float = 0.0
     folders: list[str] = []  # the source folders of the modules that were imported
     mistake: str = ""  # why the application cannot run
-    has_jobs: bool = False
-    is_worker: bool | None = None  # the setting ``worker``, if it is given
 
 
 async def ask(app: str) -> Application:
@@ -63,10 +61,7 @@ def _describe(app: str) -> Application:
             outbox=any(source.used for source in sources()),
             live=current.live_secret is not None,
             needed_grace=needed_grace(),
-            has_jobs=registry.has_jobs(),
         )
-        if current.sources["worker"] != "default":
-            answer.is_worker = current.worker
         if not answer.workers and not answer.programs:
             answer.mistake = (
                 "there is nothing to run: no job or handler is declared, and the setting programs is empty. "

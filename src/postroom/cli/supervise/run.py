@@ -3,7 +3,7 @@
 import asyncio
 import sys
 
-from postroom.base.settings import LIVE, RELAY, WORKER_ADVICE, WORKERS, default_grace
+from postroom.base.settings import DEFAULT_GRACE, LIVE, RELAY, WORKERS
 from postroom.base.system.child_processes import python_command
 from postroom.base.system.source_watcher import require_watchfiles, watch_sources
 from postroom.base.text.printable import show
@@ -14,10 +14,10 @@ from .output import ProgramOutput
 from .supervisor import Program, Supervisor
 
 
-async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], reload: bool, as_json: bool) -> None:
-    """Runs the application's workers and programs until a signal stops them. ``is_worker`` chooses the consumer's
-    command, and ``pool`` has the flags that size it. Without ``grace``, the application's time limits decide.
-    With ``reload``, the workers reload when a Python file is saved.
+async def run(app: str, grace: float | None, pool: list[str], reload: bool, as_json: bool) -> None:
+    """Runs the application's workers and programs until a signal stops them. ``pool`` has the flags that size
+    the worker. Without ``grace``, the application's time limits decide. With ``reload``, the workers reload when a
+    Python file is saved.
 
     If the application cannot run, raises DeclarationError; with ``reload`` it waits until the code is fixed."""
     if reload:
@@ -27,18 +27,11 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
         if not reload:
             raise DeclarationError(application.mistake)
         application = await _ask_after_save(app, application)
-    has_chosen = is_worker or pool or application.is_worker is not None
-    is_worker = is_worker or bool(application.is_worker)
     if grace is None:
-        grace = max(default_grace(is_worker=is_worker), application.needed_grace)
-    subcommand = ["worker"] if is_worker else ["process_queue", "--all"]
-    consumer = [*subcommand, "--each", "--app", app]
-    programs = _programs(
-        app, application, is_worker=is_worker, consumer=[*consumer, "--grace", f"{grace:g}", *pool], as_json=as_json
-    )
+        grace = max(DEFAULT_GRACE, application.needed_grace)
+    worker = ["worker", "--each", "--app", app, "--grace", f"{grace:g}", *pool]
+    programs = _programs(app, application, worker, as_json=as_json)
     output = ProgramOutput([program.name for program in programs], as_json=as_json)
-    if application.has_jobs and not has_chosen:
-        output.line(WORKERS, WORKER_ADVICE.encode())
     supervisor = Supervisor(programs, grace, output)
     if not reload:
         return await supervisor.run()
@@ -50,17 +43,14 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
         watching.cancel()
 
 
-def _programs(
-    app: str, application: Application, is_worker: bool, consumer: list[str], as_json: bool
-) -> list[Program]:
+def _programs(app: str, application: Application, worker: list[str], as_json: bool) -> list[Program]:
     json = ["--json"] if as_json else []
     programs = []
     if application.workers:
-        programs.append(Program(WORKERS, python_command("-m", "postroom", *consumer, *json), reloads=True))
-    # A worker forwards the outbox itself. The relay needs only the settings, so it is not reloaded.
-    if application.outbox and not (is_worker and application.workers):
+        programs.append(Program(WORKERS, python_command("-m", "postroom", *worker, *json), reloads=True))
+    elif application.outbox:  # A worker would forward it.
         programs.append(Program(RELAY, python_command("-m", "postroom", "relay", "--app", app, *json)))
-    if application.live:  # nor is the live server
+    if application.live:  # It needs only the settings, so it is not reloaded.
         programs.append(Program(LIVE, python_command("-m", "postroom", "live", "--app", app, *json)))
     for name, command in application.programs.items():
         if command[0] == "python":  # use this interpreter, not the first one in PATH

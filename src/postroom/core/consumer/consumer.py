@@ -1,4 +1,4 @@
-"""Starts and runs the consumer of one ``worker`` or ``process_queue`` command."""
+"""Starts and runs the consumer of one worker."""
 
 import asyncio
 import gc
@@ -16,6 +16,7 @@ from msgspec import Struct
 from postroom.base.formatting import format_names
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.startup import PoolFlags
+from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.child_processes import SIGHUP_IGNORED_MESSAGE, ignores_sighup
 from postroom.base.system.endpoint import serve
@@ -32,7 +33,6 @@ from .ask_broker_url import BrokerURL
 from .assembly import assemble
 from .cycle.burial_hooks import BurialHooks
 from .first_import import guess_source_folders, start_first_executor
-from .planning.presets import Preset
 from .pool.executor_pool import ExecutorPool
 from .pool.placement import Placement
 from .pool.time_limits import check_broker_time_limit
@@ -77,20 +77,19 @@ UPDATED_MESSAGE: Final = (
 
 
 class ConsumerOptions(Struct, frozen=True):
-    """The options of the commands ``worker`` and ``process_queue``.
+    """The options of the command ``worker``.
 
     Attributes:
         app: The application to import.
         queues: The queues to serve.
         flags: The settings that were given on the command line.
-        grace: The seconds that running events get at a shutdown. With None they get the preset's default, or
+        grace: The seconds that running events get at a shutdown. With None they get ``DEFAULT_GRACE``, or
             unlimited time if their queue has ``delays_shutdown``.
         each: Whether a line is printed for each event that succeeds.
         health: The host and the port of the health endpoint, if there is one.
         log: The style of the log.
         kill_after: The seconds between the soft and the hard time limit.
         pool: The size of the pool that all queues share, if there is one.
-        preset: The defaults in which the two commands differ.
         forks: Whether executors may be forked from a template.
         until_empty: Whether the consumer stops when nothing is ready or running.
         reload: Whether the consumer reloads the code when a file is saved, and supports debuggers.
@@ -105,14 +104,13 @@ class ConsumerOptions(Struct, frozen=True):
     log: LogStyle
     kill_after: float
     pool: PoolFlags
-    preset: Preset
     forks: bool
     until_empty: bool = False
     reload: bool = False
 
     @property
     def usual_grace(self) -> float:
-        return self.preset.grace if self.grace is None else self.grace
+        return DEFAULT_GRACE if self.grace is None else self.grace
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -147,7 +145,6 @@ async def consume(options: ConsumerOptions, watch_alerts: AlertWatcher) -> int:
         queues=options.queues.named,
         pool=options.pool,
         is_development=options.reload,
-        finds_database=options.preset.budgets_connections,
     )
     executors = Executors(
         start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED_MESSAGE)
@@ -262,7 +259,6 @@ class Consumer:
             parts.served_queues,
             create_pool,
             options.pool,
-            options.preset,
             self._adopt_declarations,
             self._on_queues_served,
         )
@@ -383,8 +379,7 @@ class Consumer:
     def _start_monitors(self, background: BackgroundTasks) -> None:
         for monitor in (self._watchdog, self._status, self._metrics):
             background.start(monitor.run())
-        if self._options.preset.logs_backlogs:
-            background.start(BacklogLog(self._broker, self._status.full_queues).run())
+        background.start(BacklogLog(self._broker, self._status.full_queues).run())
         prefixes = {queue.policy.sibling_prefix for queue in self._initial_queues if queue.policy.sibling_prefix}
         if prefixes:
             background.start(look_for_unserved(self._broker, tuple(prefixes), self._queues))

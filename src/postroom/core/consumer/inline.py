@@ -1,4 +1,4 @@
-"""A consumer without executors, for ``process_queue --in-process`` and for draining queues in tests.
+"""A consumer without executors, for ``worker --in-process`` and for draining queues in tests.
 
 Handlers run in the consumer's process, one event or batch at a time, without time limits. Deliveries, verdicts and
 queue limits work as in any other consumer.

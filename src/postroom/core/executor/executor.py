@@ -268,8 +268,7 @@ def start_up(start: Start) -> Declared:
     for extension in extensions.select(Extension.on_startup):
         extension.on_startup(startup, start.pool)
     declared = _declare(startup)
-    if start.finds_database:
-        declared.database = database_kind()
+    declared.database = database_kind()
     for extension in extensions.select(Extension.before_serving):
         extension.before_serving(startup.queues or list(registry.assignments()))
     if start.finds_unimported:

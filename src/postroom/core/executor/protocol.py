@@ -58,8 +58,7 @@ class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
     consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
     ``queues`` are those that the command names, if it names any. ``finds_unimported`` asks for
-    ``Declared.search_scope``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers.
-    ``finds_database`` asks for ``Declared.database``."""
+    ``Declared.search_scope``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers."""
 
     app: str
     flags: dict[str, str]
@@ -72,7 +71,6 @@ class Start(Struct, tag=1, array_like=True):
     pool: PoolFlags = PoolFlags()
     finds_unimported: bool = False
     is_development: bool = False
-    finds_database: bool = False
 
     def __repr__(self) -> str:
         return masked(super().__repr__())

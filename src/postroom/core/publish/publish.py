@@ -55,7 +55,7 @@ def queue_json_publish(
     back. If the broker is the same PostgreSQL database, the transaction writes it directly into its queue.
 
     You can call it from any thread, after a fork, in a signal handler, and under gevent (there, set signal handlers
-    with ``gevent.signal_handler``). Workers need real threads: ``process_queue`` refuses an application that calls
+    with ``gevent.signal_handler``). Workers need real threads: ``postroom worker`` refuses an application that calls
     ``monkey.patch_all()``. eventlet is not supported.
 
     Args:

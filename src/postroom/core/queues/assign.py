@@ -173,11 +173,10 @@ class AssignHandler(HandlerDecorator, frozen=True):
         concurrency: How many events one executor runs at once, on threads or, for async handlers, as tasks. It is 1
             by default, and at most 1,000. A batch handler cannot raise it.
         processes: How many executors run the handler: 1 by default, and at most 256. In the shared pool of
-            ``process_queue --processes``, its product with ``concurrency`` is an upper bound, and a queue that
-            declares neither may use the whole pool.
+            ``worker --processes``, its product with ``concurrency`` is an upper bound.
         max_concurrency: Lets ``postroom worker`` choose the ``concurrency``, up to this number, as it does for a job.
             The events stay in one executor, so they can share a pool of connections. They also overlap if they
-            write to SQLite, until one finds it locked. ``process_queue`` does not raise the concurrency.
+            write to SQLite, until one finds it locked.
         group: A name by which ``postroom worker`` and other commands select this queue together with others.
         priority: -2 to 2. A full worker prefers the queues with a higher priority, and starves none.
         dedicated: The queue gets its own executor, and its own program in the files of ``postroom deploy``.

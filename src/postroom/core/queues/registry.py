@@ -3,7 +3,6 @@
 from typing import Any, Final
 
 from postroom.base.policy.retry_rule import deciding_error
-from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.message import Headers
 from postroom.core.runtime.attempt import running
 from postroom.core.runtime.runtime import current
@@ -84,13 +83,6 @@ def find_assignment(queue: str) -> Assignment | None:
 def queues() -> list[Queue[Any]]:
     """Returns all declared queues, sorted by name."""
     return [queue for _, queue in sorted(current().registry.queues.items())]
-
-
-def has_jobs() -> bool:
-    """Returns whether the application declares a job or a flow. The bundled apps do not count."""
-    return any(
-        assignment.declared_by in (DeclaredBy.JOB, DeclaredBy.SHARED_QUEUE) for assignment in assignments().values()
-    )
 
 
 def assignments() -> dict[str, Assignment]:

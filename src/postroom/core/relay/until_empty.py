@@ -1,4 +1,4 @@
-"""Empties the outboxes for some queues and returns, for ``process_queue --until-empty``."""
+"""Empties the outboxes for some queues and returns, for ``worker --until-empty``."""
 
 from collections.abc import Collection
 from contextlib import closing, suppress

@@ -299,8 +299,7 @@ def configure(
         management: The URL of RabbitMQ's management API, which tells commands more than AMQP does.
         outbox: The function that connects to the database of the outbox, ``"shop.database:connect"``, for
             ``postroom relay``.
-        worker: Whether ``postroom run`` and ``postroom deploy`` start ``postroom worker``. By default they start
-            ``process_queue``.
+        worker: Has no effect. Only True is accepted.
         programs: What ``postroom run`` starts beside the workers: ``{"web": "python manage.py runserver"}``.
         live_secret: Signs the tokens of browsers that receive live events.
         live_url: Where browsers find the live server, ``"/live/"`` by default. ``":8001/live/"`` is a port of the

@@ -179,8 +179,8 @@ def job(name: Any = None, **options: Any) -> Any:
             while that helps, within its budgets. The default is its ``--max-concurrency``, or 64. It cannot be
             combined with ``concurrency`` or ``processes``.
         concurrency: How many jobs run at once in each process, on threads or as async tasks, up to 1,000. Without it
-            and ``processes``, ``postroom worker`` chooses both by itself, and ``process_queue`` by default runs one
-            job at a time. If you give only one of the two, the other is 1.
+            and ``processes``, ``postroom worker`` chooses both by itself. If you give only one of the two, the other
+            is 1.
         processes: How many of a worker's processes run these jobs, up to 256. See ``concurrency``.
         thread_safe: False runs each job alone in its process, and a plain function on the main thread. Use it for
             pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1. On a

@@ -26,7 +26,6 @@ def deployment_files(
     pool: Sequence[str],
     ceiling: Sequence[str],
     grace: float | None,
-    is_worker: bool,
     group: str | None,
     excluded: Sequence[str],
     image: str | None,
@@ -51,7 +50,6 @@ def deployment_files(
         grace=grace,
         image=image,
         env_file=env_file,
-        is_worker=is_worker,
     )
     plan = structs.replace(plan, separate_programs=separate_programs, deploy_flags=deploy_flags)
     plan = narrow_plan(plan, group, excluded)

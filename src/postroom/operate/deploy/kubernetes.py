@@ -143,7 +143,7 @@ class ManifestRenderer:
         deployment = self._build_deployment(name, command, HEALTH_PORT, "/healthz", ready_path="/readyz")
         del deployment["spec"]["replicas"]  # or each apply would undo the scaler's work
         comment = self._grace_comment(queues)
-        if plan.is_worker and not pool_flags:
+        if not pool_flags:
             (container,) = deployment["spec"]["template"]["spec"]["containers"]
             container["resources"]["limits"] = dict(WORKER_LIMITS)
             comment += "# The worker sizes itself within the container's limits.\n"
@@ -158,15 +158,13 @@ class ManifestRenderer:
         ]
 
     def render_auxiliary_services(self) -> list[str]:
-        """Returns the manifests of the exporter, and of the relay and the servers that the application needs."""
+        """Returns the manifests of the exporter, and of the servers that the application needs."""
         plan = self._plan
         exporter = plan.postroom_command("metrics", f"--serve={ALL_INTERFACES}:{METRICS_PORT}", *plan.exclude_flags)
         manifests = [
             self._build_deployment("metrics", exporter, METRICS_PORT),
             self._build_service("metrics", METRICS_PORT),
         ]
-        if plan.has_relay:
-            manifests.append(self._build_deployment("relay", plan.postroom_command("relay")))
         if plan.live:
             live = plan.postroom_command("live", f"--listen={ALL_INTERFACES}:{LIVE_PORT}")
             manifests.append(self._build_deployment("live", live, LIVE_PORT, ready_path="/live/health"))

@@ -14,7 +14,7 @@ from types import ModuleType
 
 from msgspec import Struct, structs
 
-from postroom.base.settings import Settings, default_grace, describe_app
+from postroom.base.settings import DEFAULT_GRACE, Settings, describe_app
 from postroom.base.system.release_link import find_link, with_folder_replaced
 from postroom.base.url import masked
 from postroom.core.queues import registry
@@ -65,7 +65,6 @@ class Programs(Struct, kw_only=True):
         import_environment: The variables with which a plain import of the application sets it up as they do.
         written: The folders in which they write, as far as the settings say.
         mail_server: The command that receives mails, if the application receives any.
-        shadowed: Whether the application has another command that is called ``process_queue``.
     """
 
     name: str
@@ -77,7 +76,6 @@ class Programs(Struct, kw_only=True):
     import_environment: dict[str, str] = {}
     written: list[str] = []
     mail_server: list[str] = []
-    shadowed: bool = False
 
 
 class AuxiliaryService(Struct, frozen=True):
@@ -101,7 +99,6 @@ class DeploymentPlan(Programs):
         pool: The flags that size the consumer of the shared queues.
         ceiling: The flag ``--max-concurrency`` for all workers, if it is given.
         grace: The grace period of all consumers.
-        is_worker: Whether the consumers run ``postroom worker``, and not ``process_queue``.
         env_file: The file with the application's environment variables, if any.
         group: The group whose worker is the only service, if any.
         application_name: The ``name`` of the application's other files, if this plan is for a group.
@@ -118,7 +115,6 @@ class DeploymentPlan(Programs):
     pool: list[str]
     ceiling: list[str]
     grace: float
-    is_worker: bool
     env_file: str | None
     group: str | None = None
     application_name: str = ""
@@ -134,11 +130,6 @@ class DeploymentPlan(Programs):
     def stop_timeout(self) -> int:
         return math.ceil(self.grace) + STOP_MARGIN
 
-    @property
-    def has_relay(self) -> bool:
-        """Whether the relay is a service of its own. ``postroom worker`` is deployed without it."""
-        return self.outbox and not self.is_worker
-
     def postroom_command(self, *words: str) -> list[str]:
         """Returns the command line that runs ``postroom`` with these words."""
         if self.app:
@@ -149,13 +140,7 @@ class DeploymentPlan(Programs):
         """Returns the command line that runs a consumer. ``selector`` is a group, or the flag that selects the
         queues. A dedicated queue does not get the flags of ``pool``."""
         grace = f"--grace={self.grace:g}"  # without it, Celery's tasks would run until the consumer is killed
-        if self.is_worker:
-            command = self.postroom_command("worker")
-        elif self.shadowed:
-            command = [*self.command, "postroom", "process_queue", *self.app]
-        else:
-            command = [*self.command, "process_queue", *self.app]
-        command += [grace, *self.ceiling, selector]
+        command = [*self.postroom_command("worker"), grace, *self.ceiling, selector]
         if selector in ("--shared", self.group):
             command += [*self.exclude_flags, *self.pool]
         return command
@@ -163,9 +148,6 @@ class DeploymentPlan(Programs):
     def services(self) -> list[AuxiliaryService]:
         """Returns the services that the application needs besides its consumers."""
         services = []
-        if self.has_relay:
-            description = "the relay, from the outbox to the queues"
-            services.append(AuxiliaryService("relay", description, self.postroom_command("relay")))
         if self.live:
             services.append(AuxiliaryService("live", "live events for browsers", self.postroom_command("live")))
         if self.mail_server:
@@ -202,7 +184,6 @@ def build_plan(
     grace: float | None = None,
     image: str | None = None,
     env_file: str | None = None,
-    is_worker: bool = False,
 ) -> DeploymentPlan:
     """Returns the plan for the queues and settings of an application that has been imported as ``module``.
 
@@ -245,7 +226,7 @@ def build_plan(
     programs.environment |= _environment(app_settings)
     programs.written = sorted({*programs.written, *_storage_folders(broker.file, app_settings.history)})
     if grace is None:
-        grace = max(default_grace(is_worker=is_worker), needed_grace())
+        grace = max(DEFAULT_GRACE, needed_grace())
     plan = DeploymentPlan(
         **structs.asdict(programs),
         user=user or _default_user(programs),
@@ -256,7 +237,6 @@ def build_plan(
         pool=list(pool),
         ceiling=list(ceiling),
         grace=grace,
-        is_worker=is_worker,
         env_file=env_file and str(Path(env_file).absolute()),
     )
     _refuse_quotes(plan)

@@ -1,6 +1,6 @@
 """Finds the jobs for which other jobs would have to wait during a full restart."""
 
-from postroom.base.settings import WORKER_GRACE
+from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.text.advice import DeclaredBy
 from postroom.core.queues import registry
 from postroom.core.queues.grace import name_longer_jobs, times_to_finish
@@ -23,8 +23,8 @@ def restart_warning(plan: DeploymentPlan) -> str:
     for queue in queues:
         if not current().extensions.policy(queue, assignments[queue].extensions).is_scheduler:  # It only enqueues.
             seconds_by_job.update(times_to_finish(assignments[queue]))
-    jobs = name_longer_jobs(seconds_by_job, WORKER_GRACE)
-    if not jobs or plan.grace <= WORKER_GRACE:
+    jobs = name_longer_jobs(seconds_by_job, DEFAULT_GRACE)
+    if not jobs or plan.grace <= DEFAULT_GRACE:
         return ""
     warning = (
         f"A full restart waits up to {plan.grace:g} s for {jobs}, and that worker starts no other job meanwhile. "

@@ -6,7 +6,6 @@ from postroom.base.policy.startup import PoolFlags
 from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.text.advice import DeclaredBy
 from postroom.core.consumer.planning.planner import plan_queues
-from postroom.core.consumer.planning.presets import PROCESS_QUEUE, WORKER
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 from postroom.core.runtime.extension import PoolRequest, QueuePolicy
@@ -17,7 +16,6 @@ def celery(**size):
     return {"declared_by": DeclaredBy.CELERY, "timeout": None, "policy": policy}
 
 
-PRESETS = {"worker": WORKER, "process_queue": PROCESS_QUEUE}
 EVERY_MINUTE = ScheduleTimes(seconds=60)
 HANDLERS = {
     "job": {},
@@ -51,7 +49,7 @@ def declare(description):
 
 def plan(command, descriptions):
     """Returns the pools that a command such as "worker --threads 3" has for these queues, on four cores."""
-    name, *words = command.split()
+    _worker, *words = command.split()
     flags = {flag[2:].replace("-", "_"): int(value) for flag, value in zip(words[::2], words[1::2], strict=True)}
     queues = [declare(description) for description in descriptions]
-    return plan_queues(queues, PoolFlags(cores=4, **flags), PRESETS[name])
+    return plan_queues(queues, PoolFlags(cores=4, **flags))

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.planning.bounds import plan_fixed_pool
 from postroom.core.consumer.planning.plan import PoolReason
-from postroom.core.consumer.planning.presets import PROCESS_QUEUE
 from postroom.core.consumer.pool.dispatcher import Dispatcher
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.sizing.fixed import FixedSize
@@ -34,12 +34,11 @@ class Pool:
         active = ActiveQueues()
         for number, (seconds, options) in enumerate(workers):
             common = {"kind": HandlerKind.FUNCTION, "max_attempts": 1, "backoff": 1, "max_crashes": 1, "max_bytes": 9}
+            common["declared_by"] = DeclaredBy.JOB
             self.queues.append(queue_state(QueueDeclaration(name=f"q{number}", **common | options), active))
             self.seconds[f"q{number}"] = seconds
         group = [(queue.declaration, PoolReason.DEFAULT) for queue in self.queues]
-        size = self.size = FixedSize(
-            plan_fixed_pool(group, PROCESS_QUEUE, processes=size.processes, threads=size.threads)
-        )
+        size = self.size = FixedSize(plan_fixed_pool(group, processes=size.processes, threads=size.threads))
         self.members = [self.executor() for _ in range(size.processes)]
         size.serve(self.queues, self.members)
         self.dispatcher = Dispatcher(size, self.queues, active, SimpleNamespace(), self.run, None)

@@ -9,20 +9,16 @@ from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 
 from .plan import ConcurrencyBounds, MoveReason, PoolPlan, PoolReason, QueuePlan, Sizing
-from .presets import Preset
 
 PlacedQueue = tuple[QueueDeclaration, PoolReason | MoveReason]
 """A queue, and why it is in its pool."""
 
 
-def plan_declared_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: int) -> PoolPlan:
+def plan_declared_pool(group: Sequence[PlacedQueue], *, processes: int) -> PoolPlan:
     """Plans a pool in which each queue gets the size that it declares."""
     plans = {}
     for queue, reason in group:
-        bottleneck = Bottleneck.DECLARED
-        if leaves_size_open(queue):
-            bottleneck = preset.serial_job_bottleneck
-        plans[queue.name] = QueuePlan(queue, reason, _get_declared_bounds(queue, processes), bottleneck)
+        plans[queue.name] = QueuePlan(queue, reason, _get_declared_bounds(queue, processes), Bottleneck.DECLARED)
     return PoolPlan(queues=plans, sizing=Sizing.DECLARED, processes=processes)
 
 
@@ -60,12 +56,12 @@ def plan_adaptive_pool(group: Sequence[PlacedQueue], flags: PoolFlags) -> PoolPl
     )
 
 
-def plan_fixed_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: int, threads: int) -> PoolPlan:
+def plan_fixed_pool(group: Sequence[PlacedQueue], *, processes: int, threads: int) -> PoolPlan:
     """Plans a pool whose queues share so many processes, with so many threads in each."""
     plans = {}
     for queue, reason in group:
-        fills_pool = _fills_pool(queue, preset)
-        has_one_executor = _grows_in_one_executor(queue) and not fills_pool
+        fills_pool = _fills_pool(queue)
+        has_one_executor = _grows_in_one_executor(queue)
         if has_one_executor:
             share = ConcurrencyBounds(executors=1, per_executor=threads, total=threads)
         else:
@@ -93,11 +89,11 @@ def plan_fixed_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: 
     )
 
 
-def plan_fitted_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: int, threads: int) -> PoolPlan:
+def plan_fitted_pool(group: Sequence[PlacedQueue], *, processes: int, threads: int) -> PoolPlan:
     """Plans a fixed pool without those of the processes that its queues could never use."""
     usable_threads = 0
     usable_loops = 0
-    for plan in plan_fixed_pool(group, preset, processes=processes, threads=threads).queues.values():
+    for plan in plan_fixed_pool(group, processes=processes, threads=threads).queues.values():
         if plan.declaration.kind.is_async:
             usable_loops = max(usable_loops, plan.bounds.executors)
         else:
@@ -106,7 +102,7 @@ def plan_fitted_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes:
     if not usable_threads:
         # Async handlers use no threads, but the pool's number of them is their default concurrency.
         threads = processes * threads // usable_processes
-    return plan_fixed_pool(group, preset, processes=usable_processes, threads=threads)
+    return plan_fixed_pool(group, processes=usable_processes, threads=threads)
 
 
 def leaves_size_open(queue: QueueDeclaration) -> bool:
@@ -123,13 +119,11 @@ def _has_size(queue: QueueDeclaration) -> bool:
     return queue.concurrency is not None or queue.processes is not None or queue.runs_serially
 
 
-def _fills_pool(queue: QueueDeclaration, preset: Preset) -> bool:
+def _fills_pool(queue: QueueDeclaration) -> bool:
     """Returns whether the queue may use the whole of a fixed pool."""
     if _has_size(queue):
         return False
-    if queue.declared_by.is_job or queue.policy.requested_pool is not None:
-        return True
-    return not preset.only_jobs_fill_pools
+    return queue.declared_by.is_job or queue.policy.requested_pool is not None
 
 
 def _get_declared_bounds(queue: QueueDeclaration, processes: int) -> ConcurrencyBounds:

@@ -21,11 +21,8 @@ class PoolReason(StrEnum):
 
     DEFAULT = "nothing sets it apart"
     REQUESTED = "the application has chosen its kind of pool"
-    ASYNC = "a synchronous job could hold up its event loop"
     DEDICATED = "it is dedicated"
     NOT_THREAD_SAFE = "it is not thread-safe"
-    CONCURRENT = "it declares several jobs at a time"
-    LONG_TIMEOUT = "its jobs may run longer than the default timeout"
     SCHEDULER = "it enqueues scheduled jobs, and other queues could fill their pool"
 
 

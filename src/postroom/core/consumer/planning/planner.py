@@ -6,7 +6,7 @@ from enum import IntEnum, auto
 
 from postroom.base.policy.startup import PoolFlags
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.options import DEFAULT_TIMEOUT, HandlerKind
+from postroom.core.queues.options import HandlerKind
 
 from .bounds import (
     PlacedQueue,
@@ -16,8 +16,7 @@ from .bounds import (
     plan_fitted_pool,
     plan_fixed_pool,
 )
-from .plan import MoveReason, PoolPlan, PoolReason, Sizing
-from .presets import WORKER, Preset
+from .plan import MoveReason, PoolPlan, PoolReason
 
 
 class PoolKind(IntEnum):
@@ -25,13 +24,12 @@ class PoolKind(IntEnum):
 
     REQUESTED = auto()
     SHARED = auto()
-    SHARED_ASYNC = auto()
     SINGLE_THREADED = auto()
     OWN = auto()
 
 
 def plan_queues(
-    queues: Sequence[QueueDeclaration], flags: PoolFlags, preset: Preset, *, need_main_thread: Collection[str] = ()
+    queues: Sequence[QueueDeclaration], flags: PoolFlags, *, need_main_thread: Collection[str] = ()
 ) -> list[PoolPlan]:
     """Returns the pools of a consumer that serves these queues, in the order in which they start.
     ``need_main_thread`` names the queues that have already been moved for that reason."""
@@ -45,15 +43,13 @@ def plan_queues(
         elif queue.name in need_main_thread:
             kind = PoolKind.OWN
             reason = MoveReason.NEEDS_MAIN_THREAD
-        elif _has_fixed_size(flags) or preset.default_sizing is Sizing.ADAPTIVE:
-            kind, reason = _place_with_shared_threads(queue, is_only=len(queues) == 1, mixes_events=mixes_events)
         else:
-            kind, reason = _place_with_declared_threads(queue)
+            kind, reason = _place(queue, is_only=len(queues) == 1, mixes_events=mixes_events)
         groups[kind].append((queue, reason))
 
     schedulers: list[PlacedQueue] = []
     for kind, group in groups.items():
-        if kind is not PoolKind.OWN and _may_starve_schedulers(group, flags, preset):
+        if kind is not PoolKind.OWN and _may_starve_schedulers(group, flags):
             schedulers += [(queue, PoolReason.SCHEDULER) for queue, _reason in group if queue.policy.is_scheduler]
             groups[kind] = [(queue, reason) for queue, reason in group if not queue.policy.is_scheduler]
 
@@ -61,26 +57,24 @@ def plan_queues(
     for kind in sorted(groups):
         if kind is PoolKind.OWN:
             for queue, reason in groups[kind]:
-                pools.append(_plan_own_pool(queue, reason, flags, preset))
+                pools.append(_plan_own_pool(queue, reason, flags))
         else:
-            pools.append(_plan_shared_pool(groups[kind], flags, preset))
+            pools.append(_plan_shared_pool(groups[kind], flags))
     if schedulers:
-        pools.append(plan_fixed_pool(schedulers, preset, processes=1, threads=1))
+        pools.append(plan_fixed_pool(schedulers, processes=1, threads=1))
     return pools
 
 
-def plan_move(
-    queues: Sequence[QueueDeclaration], reason: MoveReason, flags: PoolFlags, preset: Preset
-) -> list[PoolPlan]:
+def plan_move(queues: Sequence[QueueDeclaration], reason: MoveReason, flags: PoolFlags) -> list[PoolPlan]:
     """Returns the new pools for queues that leave one pool. Only those that cannot start stay together."""
     if queues and reason is MoveReason.CANNOT_START:
-        return [_plan_shared_pool([(queue, reason) for queue in queues], flags, preset)]
-    return [_plan_own_pool(queue, reason, flags, preset) for queue in queues]
+        return [_plan_shared_pool([(queue, reason) for queue in queues], flags)]
+    return [_plan_own_pool(queue, reason, flags) for queue in queues]
 
 
 def plan_inline(queues: Sequence[QueueDeclaration]) -> PoolPlan:
     """Returns the plan of a consumer that runs the handlers in its own process."""
-    return plan_declared_pool([(queue, PoolReason.DEFAULT) for queue in queues], WORKER, processes=1)
+    return plan_declared_pool([(queue, PoolReason.DEFAULT) for queue in queues], processes=1)
 
 
 def _has_fixed_size(flags: PoolFlags) -> bool:
@@ -101,10 +95,8 @@ def _get_requested_threads(queues: Sequence[QueueDeclaration]) -> int:
     return max((request.threads or 0 for request in requests if request is not None), default=0)
 
 
-def _place_with_shared_threads(
-    queue: QueueDeclaration, *, is_only: bool, mixes_events: bool
-) -> tuple[PoolKind, PoolReason]:
-    """Places a queue of a consumer whose main pool is fixed or adaptive."""
+def _place(queue: QueueDeclaration, *, is_only: bool, mixes_events: bool) -> tuple[PoolKind, PoolReason]:
+    """Returns the kind of pool that the queue's options call for, and why."""
     if queue.dedicated and not is_only:
         return PoolKind.OWN, PoolReason.DEDICATED
     if queue.thread_safe:
@@ -116,29 +108,14 @@ def _place_with_shared_threads(
     return PoolKind.SHARED, PoolReason.DEFAULT  # That pool runs each of its events alone in an executor.
 
 
-def _place_with_declared_threads(queue: QueueDeclaration) -> tuple[PoolKind, PoolReason]:
-    """Lets a queue share an executor only if it loses little when an event of another queue kills that."""
-    if queue.dedicated:
-        return PoolKind.OWN, PoolReason.DEDICATED
-    if not queue.thread_safe:
-        return PoolKind.OWN, PoolReason.NOT_THREAD_SAFE
-    if (queue.processes or 1) > 1 or (queue.concurrency or 1) > 1:
-        return PoolKind.OWN, PoolReason.CONCURRENT
-    if queue.timeout is None or queue.timeout > DEFAULT_TIMEOUT:
-        return PoolKind.OWN, PoolReason.LONG_TIMEOUT
-    if queue.kind.is_async:
-        return PoolKind.SHARED_ASYNC, PoolReason.ASYNC
-    return PoolKind.SHARED, PoolReason.DEFAULT
-
-
-def _may_starve_schedulers(group: Sequence[PlacedQueue], flags: PoolFlags, preset: Preset) -> bool:
+def _may_starve_schedulers(group: Sequence[PlacedQueue], flags: PoolFlags) -> bool:
     """Returns whether the group has a scheduler, and its other queues could take all the threads of their pool.
 
     The schedulers then get a process. A spare thread would not do: an executor accepts no events while it is being
     recycled, and the tasks of a single-threaded one may rely on being alone in it."""
     if not any(queue.policy.is_scheduler for queue, _reason in group):
         return False
-    pool = _plan_shared_pool(group, flags, preset)
+    pool = _plan_shared_pool(group, flags)
     if pool.shared_slots is None:
         return False
     usable_threads = 0
@@ -148,32 +125,28 @@ def _may_starve_schedulers(group: Sequence[PlacedQueue], flags: PoolFlags, prese
     return usable_threads >= pool.shared_slots
 
 
-def _plan_shared_pool(group: Sequence[PlacedQueue], flags: PoolFlags, preset: Preset) -> PoolPlan:
+def _plan_shared_pool(group: Sequence[PlacedQueue], flags: PoolFlags) -> PoolPlan:
     queues = [queue for queue, _reason in group]
     requested_threads = _get_requested_threads(queues)
     if requested_threads:
-        return plan_fixed_pool(group, preset, processes=1, threads=requested_threads)
+        return plan_fixed_pool(group, processes=1, threads=requested_threads)
     if _has_fixed_size(flags):
         processes = flags.processes or flags.concurrency or flags.cores
         threads = flags.threads or 1
         if not any(queue.thread_safe for queue in queues):
             threads = 1
-        return plan_fitted_pool(group, preset, processes=processes, threads=threads)
+        return plan_fitted_pool(group, processes=processes, threads=threads)
     requests = [queue.policy.requested_pool for queue in queues if queue.policy.requested_pool is not None]
     if requests:
         processes = max(request.processes or flags.cores for request in requests)
-        return plan_fixed_pool(group, preset, processes=processes, threads=1)
-    if preset.default_sizing is Sizing.ADAPTIVE:
-        return plan_adaptive_pool(group, flags)
-    return plan_declared_pool(group, preset, processes=1)
+        return plan_fixed_pool(group, processes=processes, threads=1)
+    return plan_adaptive_pool(group, flags)
 
 
-def _plan_own_pool(
-    queue: QueueDeclaration, reason: PoolReason | MoveReason, flags: PoolFlags, preset: Preset
-) -> PoolPlan:
+def _plan_own_pool(queue: QueueDeclaration, reason: PoolReason | MoveReason, flags: PoolFlags) -> PoolPlan:
     group = [(queue, reason)]
     # Under a fixed size, only a dedicated queue has asked for processes beside it.
-    may_grow = preset.default_sizing is Sizing.ADAPTIVE and (queue.dedicated or not _has_fixed_size(flags))
+    may_grow = queue.dedicated or not _has_fixed_size(flags)
     if may_grow and leaves_size_open(queue) and reason is not MoveReason.NEEDS_MAIN_THREAD:
         return plan_adaptive_pool(group, flags)
-    return plan_declared_pool(group, preset, processes=queue.processes or 1)
+    return plan_declared_pool(group, processes=queue.processes or 1)
