@@ -31,7 +31,7 @@ class Problem(Struct, frozen=True):
     """Short sentences that say what is wrong, why, and what to do. The first is a headline that stands alone. They
     contain nothing from payloads."""
     remedy: str = field(default="", name="next")
-    """The command that shows more or solves the problem. A consumer of release 0.3 reads it as ``next``."""
+    """The command that shows more or solves the problem."""
     queue: str = ""
     """The queue that is affected, if it is a single one."""
     error: str = ""

@@ -42,7 +42,7 @@ class CancelMode(enum.StrEnum):
 
 class CancelQuestion(Struct, frozen=True):
     """Asks consumers to cancel an event. ``how`` is a ``CancelMode``, or a value that only a newer version knows.
-    Events that were published after ``requested_at`` are spared. Release 0.9 and earlier ignore that field."""
+    Events that were published after ``requested_at`` are spared."""
 
     queue: str
     event: str
@@ -55,12 +55,12 @@ class StatusQuestion(Struct, frozen=True):
 
     queue: str
     event: str
-    # It is sent with the fields of a ``CancelQuestion``, which release 0.3 and earlier expect.
+    # It is sent with the fields of a ``CancelQuestion``.
     how: ClassVar[str] = "look"
 
 
 class DetailsQuestion(StatusQuestion, frozen=True):
-    """Also asks for an event's run time, stack, payload and log. Release 0.8 and earlier answer False."""
+    """Also asks for an event's run time, stack, payload and log."""
 
     how: ClassVar[str] = "details"
 
@@ -74,7 +74,7 @@ class ReportQuestion(NamedTuple):
     wants_ids: bool = False
 
     def to_words(self) -> list[str]:
-        """Returns the form in which it is sent. An older release takes a flag for a queue that it does not serve."""
+        """Returns the form in which it is sent."""
         flags = {_ACCEPTS_MERGED: self.accepts_merged, _WANTS_IDS: self.wants_ids}
         return [flag for flag, is_set in flags.items() if is_set] + self.queues
 

@@ -57,8 +57,7 @@ BROKER_LOST: Final = "this server has lost the broker"
 STOPS: Final = "this server stops"
 
 SCOPED: Final = "scoped"
-"""The path below the server's address at which pages with a scope connect. Servers of release 0.3 and earlier do
-not have it. They would ignore the page's token, and send it the events of the cookie, which may be another tab's."""
+"""The path below the server's address at which pages with a scope connect."""
 
 MODULE: Final = Path(__file__).parents[1] / "django" / "static" / "postroom" / "live.js"
 MODULE_HEADERS: Final = {"Cache-Control": "max-age=300", "Access-Control-Allow-Origin": "*"}

@@ -1,23 +1,18 @@
 """The server's side of a channel. Each AMQP method has a Python method: ``_basic_qos`` handles ``basic.qos``."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import structs
 from pika import spec
 
 from .message import Message
 from .queues import Consumer, Entry, Queue
-from .server import ChannelError, Exchange
+from .server import ChannelError, Exchange, Server
 from .timers import Delay
-
-if TYPE_CHECKING:
-    from .connection import Connection
 
 QUEUE_LATENCY = (0.0005, 0.003)
 """The range of seconds after which a channel learns what a queue has done."""
@@ -27,10 +22,9 @@ REPLY_TO = "amq.rabbitmq.reply-to"
 class Channel:
     """Requests take effect at once. Their replies and the deliveries follow in order, after ``QUEUE_LATENCY``."""
 
-    def __init__(self, connection: Connection, number: int) -> None:
-        self._connection = connection
-        self._server = connection.server
-        self._number = number
+    def __init__(self, server: Server, send: Callable[..., None]) -> None:
+        self._server = server
+        self._send_frames = send
         self._delay = Delay(self._server.timers, QUEUE_LATENCY)
         self._is_open = True
         self._prefetch = 0
@@ -67,7 +61,7 @@ class Channel:
             consumer.queue.take_back(consumer)
 
     def _reply(self, method: Any, *content: bytes) -> None:
-        self._delay.call(partial(self._connection.send, self._number, method, *content))
+        self._delay.call(partial(self._send_frames, method, *content))
 
     def _channel_open(self, _: Any) -> Any:
         return spec.Channel.OpenOk()
@@ -207,7 +201,7 @@ class Channel:
         message = entry.message
         method = spec.Basic.Deliver(consumer.tag, tag, entry.returns > 0, message.exchange, message.key)
         properties = message.encode_properties(consumer.queue.headers_of(entry))
-        self._connection.send(self._number, method, properties, message.body)
+        self._send_frames(method, properties, message.body)
 
     # Settling
 

@@ -8,14 +8,21 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from msgspec import Struct, structs
 
 from .message import Message
+from .timers import Timers
 
-if TYPE_CHECKING:
-    from .server import Server
+
+class Server(Protocol):
+    """What a queue uses of its server."""
+
+    timers: Timers
+    delivery_limit: float
+
+    def publish(self, message: Message) -> bool: ...
 
 
 class Entry(Struct, eq=False):

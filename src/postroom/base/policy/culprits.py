@@ -77,7 +77,7 @@ def find_failing_key(reports: Sequence[FailureReport]) -> LatestKey | None:
     success_age = min(seconds_since_success(reports), *success_ages)
     if failed_key.seconds_since_other(failed_key.digest) < success_age:
         return None
-    # Release 0.8 reports no keys, so its failures are the key's only if a newer consumer knows their events.
+    # The failures of a consumer that reports no key are the key's only if another consumer knows their events.
     keyless_events = {failure.event for report in reports if not report.failed_key for failure in report.latest}
     unknown_events = keyless_events.difference(failed_key.events)
     if any(failure.event in unknown_events for failure in failures_since_success(reports)):

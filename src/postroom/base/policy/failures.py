@@ -343,7 +343,7 @@ class FailureReport(Struct, frozen=True, omit_defaults=True):
     origin: Origin = Origin()
     release: str = ""
     retries: list[Retries] = []
-    succeeded_key: LatestKey | None = None  # None if no event had a key, and from release 0.8 or earlier
+    succeeded_key: LatestKey | None = None  # None if no event had a key
     failed_key: LatestKey | None = None
 
     @property

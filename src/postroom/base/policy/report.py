@@ -166,7 +166,7 @@ class BusyKey(Struct, frozen=True):
     held: int
     reason: str
     seconds: float | None = None
-    limits: StartLimits | None = None  # those in force for this key; None before release 0.7
+    limits: StartLimits | None = None  # those in force for this key
 
 
 class KeyBacklog(Struct, frozen=True):
@@ -179,7 +179,7 @@ class KeyBacklog(Struct, frozen=True):
     has_timer: bool = False  # the clock alone will let some start
     busiest: list[BusyKey] = []
     paused: int = 0  # those whose key is paused
-    total: StartLimits | None = None  # the limits in force for the whole queue; None before release 0.7
+    total: StartLimits | None = None  # the limits in force for the whole queue
 
     @property
     def delayed(self) -> int:
@@ -240,7 +240,7 @@ class ConsumerReport(Struct, frozen=True):
     busiest: KeyShare | None = None  # among the events that it holds or has postponed; None if they have no keys
     disks: list[Disk] = []  # those of its disks that are nearly full
     payloads: dict[str, str] = {}  # the beginnings of those of ``running``, by id; only for those who may see them
-    history: HistoryProgress | None = None  # None from a consumer of release 0.3 or earlier
+    history: HistoryProgress | None = None
     occupants: list[Occupant] = []  # only while none of this queue's events runs; those with the most events first
     orphans: int = 0  # events that it holds until it knows whether another consumer still runs them
     commonest_name: KeyShare | None = None  # among the events that it holds
@@ -251,11 +251,11 @@ class ConsumerReport(Struct, frozen=True):
     held_for: float = 0.0  # for how long a ``Retry`` still holds the whole queue
     unfinished: list[str] | None = None  # on request, the ids of its held events and delayed ticks
     declared_by: str = ""  # a ``DeclaredBy``, possibly of a later release, while there is a ``bottleneck``
-    old_code: OldCode | None = None  # always None from a consumer of release 0.7 or earlier
+    old_code: OldCode | None = None
     former_releases: list[str] = []  # those that reloads have replaced within ``releases.ROLLOUT_SECONDS``
     reloading: bool = False  # it is loading new code
     draining: bool = False  # it starts no event until its running ones have ended, because a reload changed the queue
-    traits: QueueTraits | None = None  # while there is a ``bottleneck``; None from release 0.8 or earlier
+    traits: QueueTraits | None = None  # while there is a ``bottleneck``
     key_means: dict[str, float] = {}  # the recent run time of an event of each busy key
 
     @property

@@ -1,7 +1,7 @@
 """Encrypts the secrets in JSON.
 
-A secret is stored as the object ``{"postroom-secret": TOKEN}``. No text can be mistaken for it, and release 0.4
-refuses it instead of using the token as the value. The token is Fernet's, and holds the JSON ``[type, value]``.
+A secret is stored as the object ``{"postroom-secret": TOKEN}``. No text can be mistaken for it. The token is
+Fernet's, and holds the JSON ``[type, value]``.
 """
 
 import base64

@@ -22,7 +22,7 @@ from .round_trip.expected import JSON_TYPES, ExpectedType
 from .round_trip.restoring import container_key, json_key, with_parts
 
 _KEY: Final = "exact"
-"""The key that is added to a shape. It lists places with their classes. Release 0.6 ignores it."""
+"""The key that is added to a shape. It lists places with their classes."""
 
 _ERRORS: Final = (LookupError, TypeError, ValueError, AttributeError, ImportError, DeclarationError)
 _expected_of_class: Final = lru_cache(1000)(ExpectedType)

@@ -38,8 +38,8 @@ def accompanied_queue(queue: str) -> str:
 
 
 def role_by_name(queue: str) -> QueueRole:
-    """Guesses the role of a queue whose declaration is unknown, or comes from an executor of release 0.5 or earlier.
-    The name does not tell a flow's own queue from a job's."""
+    """Guesses the role of a queue whose declaration is unknown. The name does not tell a flow's own queue from a
+    job's."""
     if queue.endswith(_STEPS_SUFFIX):
         return QueueRole.STEPS
     if queue.endswith(_SIGNALS_SUFFIX):

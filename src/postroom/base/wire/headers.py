@@ -363,6 +363,5 @@ def for_requeue(headers: Mapping[str, Header]) -> Headers:
 
 def is_suspect(headers: Headers) -> bool:
     """Returns whether the event is suspected of killing executors: it was redelivered twice without an outcome, or
-    has killed one. If it starts and is redelivered again, that counts as a crash. Release 0.2 and earlier
-    count every redelivery, so a consumer that has only prefetched it returns it as a new copy."""
+    has killed one. If it starts and is redelivered again, that counts as a crash."""
     return SUSPECT in headers or (CRASHES in headers and number(headers, CRASHES) > 0)

@@ -32,7 +32,7 @@ from .stand_ins import has_stand_in
 from .values import UncheckedType, ValueType, shape_of, with_attributes
 
 _CLASSES: Final = "classes"
-"""The key that is added to a shape. Release 0.5 ignores it."""
+"""The key that is added to a shape."""
 
 _AMBIGUOUS_CLASS: Final = "its fields do not match exactly one of the annotated classes"
 

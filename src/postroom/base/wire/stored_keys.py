@@ -1,8 +1,7 @@
 """Reads keys from the payloads of waiting events, which were published before their queue had its present options.
 
 A consumer has none of the application's types. So a ``KeySource`` tells it enough about a key's fields to arrive at
-the key that a publisher would compute. ``KeyRules.fields`` has the sources as texts, because a worker of release 0.5
-drops what it does not know when it saves the rules.
+the key that a publisher would compute. ``KeyRules.fields`` has the sources as texts.
 """
 
 from collections.abc import Iterable, Mapping

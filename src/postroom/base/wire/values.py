@@ -37,7 +37,7 @@ _PLAIN: Final = (str, int, float, bool, type(None))
 _RECORDED: Final = (ChangeKind.BASE_CLASS, ChangeKind.OTHER_MEMBER, ChangeKind.OTHER_RECORD)
 """The changes of a result that are undone by recording a class."""
 _TYPES: Final = "types"
-"""The key of a shape that has the note of ``restoring``. Release 0.10 ignores it."""
+"""The key of a shape that has the note of ``restoring``."""
 _NAMES_IN_SHAPES: Final = {"PurePath": "Path", "bytearray": None, "str": None}
 """Replaces the names of scalars that release 0.10 does not know."""
 _VAGUE: Final = (Any, object, dict, list, set, frozenset)

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-from msgspec import structs
-
 from postroom.base.policy.key_rules import KeyRules
 
 from .controls import LineLimits
@@ -42,12 +40,9 @@ class LinesCache:
         if lines is None or start.now < lines.head.saved_at - CLOCK_SET_BACK:
             return self._rebuild(start, outdated_lines=None)
         # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
-        if self._store.holder == max(start.subscribers, default=None):
-            rules = self._rules
-            if rules.total is not None and lines.head.rules == structs.replace(rules, total=None):
-                lines.head.rules = rules  # Release 0.6 drops the total whenever it saves the head.
-            if lines.head.rules != rules:
-                return self._rebuild(start, outdated_lines=lines)
+        is_newest = self._store.holder == max(start.subscribers, default=None)
+        if is_newest and lines.head.rules != self._rules:
+            return self._rebuild(start, outdated_lines=lines)
         if not start.holders.issubset(lines.head.holders):  # A session has taken events without the lines.
             return self._rebuild(start, outdated_lines=lines)
         lines.begin(start.now)

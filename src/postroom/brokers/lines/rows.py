@@ -1,7 +1,7 @@
 """The rows in which a queue's lines are stored, and a cache that tracks which of them have changed.
 
 The rows are derived from the queue's events. A change of their format raises ``FORMAT``, and they are built again.
-A field may be added at the end of a row without that: a worker of an earlier release ignores it, and drops it.
+A field may be added at the end of a row without that. A worker that does not know it drops it.
 
 The first character of a row's key says what the row contains. For a line, that is its level (see ``KeyRules``), and
 the rest is the tenant or key. The queue's own line has the empty name, and is stored in the head.
@@ -92,7 +92,7 @@ class Line(Struct, array_like=True):
     started: UniqueWinner | None = None
     """The unique event that has started last, if several of the line may run at a time."""
     interval: float = 0.0
-    """The interval that ``next_start`` includes. Release 0.6 leaves it at 0."""
+    """The interval that ``next_start`` includes. It is 0 in rows that release 0.6 has stored."""
     paused_count: int = 0
     """How many of the line's events are counted in ``Head.paused``."""
 
@@ -122,7 +122,7 @@ class Head(Struct, array_like=True):
     next_timer: float = math.inf
     """No other row has an earlier timer."""
     starts: int = 0
-    """Only workers of release 0.5 count here."""
+    """Unused. It keeps the places of the following fields in stored rows."""
     holders: set[int] = set()
     """The sessions that hold events."""
     idle: set[int] = set()

@@ -4,8 +4,8 @@ Publishers only insert events. Any session files new events into the lines, rele
 takes further ones, all in one atomic *round*. The lines are derived from the events, so they are built again whenever
 they cannot be trusted.
 
-A *foreign* session consumes the queue without the lines: one of release 0.4, or one whose code has no keys for this
-queue. It has the right of way, and the lines are built again when it has left.
+A *foreign* session consumes the queue without the lines, because its code has no keys for this queue. It has the
+right of way, and the lines are built again when it has left.
 """
 
 import math

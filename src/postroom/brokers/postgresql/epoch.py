@@ -38,7 +38,7 @@ CURRENT: Final = "SELECT id, keys_from FROM postroom.epoch WHERE xmin = xid::xid
 _ENDED: Final = f"NOT EXISTS ({CURRENT})"
 
 # Each statement tests the epoch again, because another process may have had the lock first. The first one waits for
-# what sessions of release 0.2 are doing, because they do not test the epoch.
+# the transactions that have locked a session.
 _DISCARD: Final = (
     f"SELECT FROM postroom.sessions WHERE {_ENDED} FOR UPDATE",
     f"DELETE FROM postroom.claims WHERE {_ENDED}",  # noqa: S608

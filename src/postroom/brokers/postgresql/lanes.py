@@ -1,9 +1,8 @@
 """Lanes: where the events of a queue wait.
 
 An event without a key waits in the lane that has the queue's name. One with a key, of ``order_by`` or of a limit,
-waits in one of 16 shards, ``QUEUE#0`` to ``QUEUE#15``: all events of a key in the same one. Release 0.4 lets
-one session at a time take the events of a shard. Now ``lines.py`` reads all shards in turn, so that a burst of one
-key delays few others.
+waits in one of 16 shards, ``QUEUE#0`` to ``QUEUE#15``: all events of a key in the same one. ``lines.py`` reads
+all shards in turn, so that a burst of one key delays few others.
 
 Beside each of these lanes is one for urgent events: ``QUEUE#!``, and ``QUEUE#0!`` to ``QUEUE#15!``.
 """

@@ -224,7 +224,7 @@ _ORDERING_KEY: Final = f"""substring(headers FROM '"{h.KEY}": *"([^"]*)')"""
 # Returns the number of events, or no row if the lane is for ``claims.CLAIM``.
 CLAIM_PAST_FENCE: Final = f"""
 WITH position AS MATERIALIZED (
-    -- No row unless the lane is fenced. Beyond 0, a position may also list claims by which release 0.4 owns a shard.
+    -- No row unless the lane is fenced. Beyond 0, a position may also list release 0.4's claims of a shard.
     SELECT * FROM (SELECT * FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) newest
     WHERE EXISTS (SELECT FROM postroom.claims
                   WHERE id = ANY (newest.held) AND holder IS NOT NULL AND (newest.seq = 0 OR place < 0))

@@ -4,7 +4,7 @@ A round reads without a lock, and then writes in one statement that takes effect
 version that was read. So a process that hangs in the middle of a round holds nobody up.
 
 The events that a round takes get ordinary rows of ``claims``, with a negative place. A session that consumes through
-the lines subscribes as ``QUEUE#lines``, so that release 0.4 assigns it no shards.
+the lines subscribes as ``QUEUE#lines``, which tells it from a session that consumes without them.
 """
 
 import math

@@ -279,7 +279,7 @@ CREATE TABLE postroom.history_gaps (
 """The tables of the history (``brokers/segments.py``). They have no version, so that the queues work without them if
 the role may not create tables and the migration has not run yet."""
 
-# The trigger keeps the table complete while release 0.5 writes the history. A range without an end has every id.
+# The trigger keeps the table complete. A range without an end has every id.
 HISTORY_RANGES: Final = """
 CREATE TABLE IF NOT EXISTS postroom.history_ranges (
     segment bigint PRIMARY KEY,

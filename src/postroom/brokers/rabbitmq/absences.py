@@ -11,7 +11,7 @@ through the queue in which they get their ``notices``, and therefore in order wi
 
 Verifying the arguments of an adopted queue causes errors too, so the absence of a conflict is remembered likewise.
 
-Release 0.6 sends notices about pauses and urgent queues, but none about its other queues. So absences also expire.
+Another program may create a queue without a notice, so absences also expire.
 """
 
 import time

@@ -2,7 +2,7 @@
 
 RabbitMQ counts AMQP consumers, and a worker that has changed its prefetch may have several: see ``window``. So if a
 queue has more than one, the workers are asked how many they have. Each consumer that nobody claims counts as one more
-worker. It may belong to another program, or to release 0.9 or an earlier one.
+worker. It may belong to another program.
 """
 
 import time

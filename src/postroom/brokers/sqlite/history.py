@@ -33,7 +33,7 @@ MAX_FILE: Final = 0.9  # of the size limit. Beyond it, ``append`` deletes the ol
 
 VERSION: Final = 2
 
-# The triggers also keep ``history_ranges`` complete while release 0.5 writes to the file.
+# The triggers also keep ``history_ranges`` complete.
 _TABLES: Final = f"""
 PRAGMA auto_vacuum = FULL;
 BEGIN IMMEDIATE;

@@ -113,7 +113,7 @@ class SQLiteLines(LineStore):
         if not registered:
             raise SessionLost
         subscribers, everyone, holders = (frozenset[int](msgspec.json.decode(text)) for text in lists)
-        # A limited session of release 0.4 stands by if it has subscribed later. Any other shows itself by its events.
+        # A foreign session counts if it has subscribed first, or holds events.
         foreign = everyone - subscribers
         has_foreign = bool(foreign & holders) or min(everyone, default=None) in foreign
         return RoundStart(

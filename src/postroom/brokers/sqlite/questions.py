@@ -20,7 +20,7 @@ from .wake import ASKING, NO_ROOM, WakeSocket
 RESEND_INTERVAL = 0.5  # seconds after which all consumers are asked again: an answer may have been dropped
 SEND_TIMEOUT = 0.5  # seconds that an answer of several datagrams may wait for room
 MAX_RECEIVE_SIZE = 1 << 16  # bytes of a datagram
-LAST = b"\n"  # ends the last datagram of an answer, except those of release 0.2 and earlier
+LAST = b"\n"  # ends the last datagram of an answer
 
 
 def ask(database: str, sockets: Collection[str], question: Question, seconds: float, take: AnswerCallback) -> None:
@@ -47,7 +47,6 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
             ready, _, _ = select.select([own_socket.socket], [], [], max(0.0, min(ask_at, deadline) - now))
             if ready:
                 data, sender = own_socket.socket.recvfrom(MAX_RECEIVE_SIZE)
-                sender = str(sender)  # release 0.1 answers from sockets without a name
                 answered.add(sender)
                 if data.endswith(LAST):
                     awaited = {address for address in awaited if _name(address) != _name(sender)}

@@ -103,7 +103,7 @@ CREATE TABLE IF NOT EXISTS events (
     f"CREATE INDEX IF NOT EXISTS ready ON events (queue) WHERE state = {READY}",
     f"CREATE INDEX IF NOT EXISTS delayed ON events (due) WHERE state = {DELAYED}",
     f"CREATE INDEX IF NOT EXISTS delayed_in_queue ON events (queue, due) WHERE state = {DELAYED}",
-    f"CREATE INDEX IF NOT EXISTS delayed_by_id ON events (queue, id) WHERE state = {DELAYED}",  # for release 0.5
+    f"CREATE INDEX IF NOT EXISTS delayed_by_id ON events (queue, id) WHERE state = {DELAYED}",
     f"CREATE INDEX IF NOT EXISTS delayed_since ON events (since) WHERE state = {DELAYED}",
     f"CREATE INDEX IF NOT EXISTS in_hand ON events (holder) WHERE state = {IN_HAND}",
     f"CREATE INDEX IF NOT EXISTS blocked ON events (queue) WHERE state = {BLOCKED}",

@@ -24,7 +24,7 @@ REASONS: Final = {
     "pending": "a worker may not have written its latest attempts yet",
     "killed": "a worker was killed, or lost its connection, before it had written its latest attempts",
     "overflow": "a worker could not write to the history, or its writes were lost",
-    "unrecorded": "a worker of an older version of Postroom, or with the history turned off, was running",
+    "unrecorded": "a worker was running with the history turned off",
 }
 
 _FINAL_OUTCOMES: Final = {"consumed": Outcome.SUCCEEDED, "buried": Outcome.FAILED, "dropped": Outcome.DROPPED}

@@ -30,8 +30,7 @@ from .attempt import Gap, RecordedAttempt, deciding, storable
 from .stream import StreamSegments, find_entry_after
 
 UNRECORDED: Final = "finished" + RECENT_SUFFIX
-"""The stream to which consumers append while they work without recording attempts, as those of release 0.2 and
-earlier do."""
+"""The stream to which consumers append while they work without recording attempts."""
 UNRECORDED_INTERVAL: Final = 90.0  # seconds within which such a consumer appends again
 
 PENDING_SECONDS: Final = 45.0
@@ -352,8 +351,7 @@ _cached_store: Final = lru_cache(maxsize=4)(HistoryStore)  # a store may have lo
 
 def admit_unrecorded(broker: Broker, timeout: float) -> None:
     """Tells readers that a consumer is working with the history turned off. Raises PublishError."""
-    body = b'{"host":"","pid":0,"events":[],"omitted":{}}'  # dashboards of release 0.2 and earlier can read this
-    broker.publish(UNRECORDED, [Message(new_id(), body, {}, time.time())], 0, timeout)
+    broker.publish(UNRECORDED, [Message(new_id(), b"{}", {}, time.time())], 0, timeout)
 
 
 def _tables_of(broker: Broker, url: str | None) -> SegmentTables:

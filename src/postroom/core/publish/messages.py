@@ -227,7 +227,7 @@ def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
     if route.unique_by is queue.counted_by:
         headers[h.UNIQUE_BY] = route.unique_label
     else:
-        # With ``UNIQUE_BY``, release 0.4 would keep one event of each limit key.
+        # ``UNIQUE_BY`` would keep one event of each limit key.
         unique_key = route.unique_by.key(payload, has_secrets=has_secrets)
         headers[h.UNIQUE_KEY] = labelled_key(route.unique_label, unique_key)
     add_tenant_to_unique_key(headers)

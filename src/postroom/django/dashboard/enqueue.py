@@ -177,7 +177,7 @@ class EnqueueForm:
 
     def _repeats_task_argument(self, field: ArgumentField, text: str) -> bool:
         """Returns whether this is the unedited argument of a task, which need not match its annotation. A text for a
-        boolean does not count, because the form of release 0.9 has let "False" through."""
+        boolean does not count, because the form of release 0.9 has stored "False" as text."""
         if self._signature.kind != "task" or field.name not in self._kept_arguments:
             return False
         kept_value = self._kept_arguments[field.name]

@@ -43,7 +43,7 @@ class DeclaredFunction:
     @cached_property
     def needs_positions(self) -> bool:
         """Whether the decorators must get positional arguments as such. Those below ``@job`` get all arguments by
-        their names if they can take them so, because programs for release 0.4 may rely on that."""
+        their names if they can take them so."""
         if self.outermost() is not self.function:
             return _takes_positions(self.outermost())
         names = signature(self.function).parameters.keys()

@@ -1,7 +1,7 @@
 """Decides whether a deploy may correct the arguments of a parallel step that has buried its flow.
 
 An item may change if it has failed without having used its idempotency key. It keeps its id, so a child flow keeps
-its checkpoints, which protect its own finished steps. Release 0.6 ignores the rows of this module.
+its checkpoints, which protect its own finished steps.
 """
 
 from collections.abc import Collection

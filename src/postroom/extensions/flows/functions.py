@@ -29,7 +29,7 @@ from postroom.extensions.calls.arguments import fields_in
 
 LAMBDA: Final = "<lambda>"
 _NOTES: Final = "notes"
-"""The key of a parallel call's shape that has the note of each argument. Release 0.10 ignores it."""
+"""The key of a parallel call's shape that has the note of each argument."""
 _MISSING: Final = object()
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 

@@ -31,7 +31,7 @@ USES: Final = """
 """The special methods by which code can use a value, besides its attributes."""
 
 _PREFIX: Final = '{"lost":'
-"""Begins the shape of such a result. Release 0.4 ignores this shape, and returns the body."""
+"""Begins the shape of such a result."""
 _UNCHECKED: Final = '{"unchecked":true}'
 _REWIND: Final = "run it again with rewind_flow or `postroom flows QUEUE ID --rewind STEP`, which repeats its effects"
 

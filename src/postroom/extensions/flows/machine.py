@@ -264,7 +264,6 @@ def _suspended(stored: StoredFlow, suspension: Suspension, **changes: object) ->
     record = replace(stored.record, step=step, previous=previous, suspension=suspension, reason="", **changes)
     if suspension.until is None or names:
         return StoredFlow(FlowState.WAITING, "", record)
-    # Release 0.2 resumes a sleeping flow only for the token in its row, which matters while both versions run.
     return StoredFlow(FlowState.SLEEPING, wake_up_token(record, "timer"), record)
 
 

@@ -16,15 +16,15 @@ NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""
 
 BEGUN: Final = "!!"
-"""The prefix of the row that reserves an idempotency key, which follows it. Release 0.3 ignores these rows."""
+"""The prefix of the row that reserves an idempotency key, which follows it."""
 
 TOMBSTONE: Final = "!-cancelled"
 """The row which says that an event with this id was cancelled before its flow began. It is not the flow's own row,
-which would keep the id from being published again. Release 0.3 ignores it."""
+which would keep the id from being published again."""
 
 UPCOMING: Final = "!>"
 """The prefix of the row which says that the flow was about to run the step whose name follows, or has tried it. So
-that step is no replacement for the one before it. Release 0.4 ignores these rows."""
+that step is no replacement for the one before it."""
 
 CORRECTION: Final = "!~"
 """The prefix of the rows of the module ``corrections``."""
@@ -61,7 +61,7 @@ class Suspension(Struct, frozen=True, omit_defaults=True):
 
 class TakenNotification(Struct, frozen=True, omit_defaults=True):
     """The checkpoint of a wait that has ended with the notification of this name and number. ``skipped`` has the
-    numbers of earlier ones whose values did not fit the wait's type. Release 0.8 ignores that field."""
+    numbers of earlier ones whose values did not fit the wait's type."""
 
     name: str
     item: int
@@ -84,7 +84,7 @@ class FlowRecord(Struct, frozen=True, omit_defaults=True):
     event: Message | None = None
     """The template for wake-ups."""
     step: str = ""
-    """The awaited operation, or ``NOTIFIED`` and a name, where release 0.2 reads it."""
+    """The awaited operation, or ``NOTIFIED`` and a name."""
     lease: str = ""
     """Unique for each delivery that claims the flow. While the flow is suspended, it identifies the suspension."""
     previous: str = ""
@@ -104,13 +104,13 @@ class FlowRecord(Struct, frozen=True, omit_defaults=True):
     """The operation that raises EventCancelled."""
     interrupting_until: float = 0.0
     """Until this time, in seconds since the epoch, an interruption may be on its way. The flow does not compensate
-    meanwhile, because the interruption would hit the compensation. Release 0.3 ignores this field."""
+    meanwhile, because the interruption would hit the compensation."""
     forget: list[str] = []
     """The checkpoints to delete before the next replay, because the flow was rewound."""
     reason: str = ""
     """Why the flow is dead."""
     sleep: SleepCall | None = None
-    """The latest sleep. Release 0.10 ignores this field."""
+    """The latest sleep."""
 
     @property
     def can_resume(self) -> bool:

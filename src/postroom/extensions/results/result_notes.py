@@ -1,13 +1,11 @@
 """Writes and reads the note in the column ``source`` of a kept result.
 
 A note has either a *problem*, which says why the result cannot be read, or a *shape*, which records the types that
-are needed to read it. Both begin with ``NOT_KEPT``, so an older release takes a shape for a problem, and never reads
-the result as a wrong class. Release 0.7 recognizes such a result by the name of its class and its fingerprint.
+are needed to read it. Both begin with ``NOT_KEPT``.
 """
 
-from typing import Any, Final
+from typing import Final
 
-from postroom.base.wire.problem_note import with_fingerprint
 from postroom.base.wire.values import StoredValue
 
 from .states import NOT_KEPT
@@ -15,14 +13,13 @@ from .states import NOT_KEPT
 _HAS_CLASSES: Final = "a newer release has recorded the classes of this "
 
 
-def write_note(stored_value: StoredValue, value: Any) -> str:
+def write_note(stored_value: StoredValue) -> str:
     """Returns the ``source`` for a result. It is empty if the annotation alone reads the JSON."""
     if stored_value.problem:
         return NOT_KEPT + stored_value.problem
     if not stored_value.shape:
         return ""
-    description = with_fingerprint(type(value).__name__, value)
-    return f"{NOT_KEPT}{_HAS_CLASSES}{description}\n{stored_value.shape}"
+    return f"{NOT_KEPT}{_HAS_CLASSES}result\n{stored_value.shape}"
 
 
 def read_note(source: str, body: bytes) -> StoredValue:

@@ -2,7 +2,7 @@
 
 A schedule is the own row of that name, and its ``at`` is when a consumer must look at it next. So the index of flows
 finds those that are due. Its *marks* say when it was last changed, and a *pending change* is one that a transaction
-has written. These two have queue names of their own, because release 0.5 reads every row of the queue as a schedule.
+has written. These two have queue names of their own, so that every row of the queue is a schedule.
 """
 
 import re

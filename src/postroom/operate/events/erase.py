@@ -497,9 +497,7 @@ class _CoreEraser:
                 "A worker does not answer, or runs with --in-process, and may yet write the value to the history. "
                 f"Wait a moment, and {AGAIN}."
             )
-        # Release 0.3 does not report its progress. Such a consumer, or a silent one, gets time for a write.
-        if not all_answered or any(report.history is None for report in reports):
-            time.sleep(2 * WRITE_INTERVAL)
+            time.sleep(2 * WRITE_INTERVAL)  # A silent consumer gets time for a write.
         target_counts = {report.consumer: report.history.recorded for report in reports if report.history}
         while True:
             for report in reports:

@@ -57,10 +57,7 @@ RESIGN_TIMEOUT: Final = 1.0
 
 class AlertRecord(Struct):
     """An entry of the stream. ``at`` is in seconds since the epoch. ``leader`` is empty if the author has stopped.
-    ``delivery_error`` says why the latest alert was not delivered, for the list of problems.
-
-    Releases 0.1 and 0.2 read ``number``, ``at`` and ``incidents``. They send no alerts while records are
-    being added."""
+    ``delivery_error`` says why the latest alert was not delivered, for the list of problems."""
 
     number: int
     at: float

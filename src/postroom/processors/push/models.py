@@ -31,8 +31,7 @@ class Device(models.Model):
 
 
 class Login(models.Model):
-    """The login in which a browser was registered. It has no foreign key, because processes of an earlier release
-    delete devices without knowing this table."""
+    """The login in which a browser was registered. It has no foreign key, and may outlive its device."""
 
     digest = models.CharField(max_length=64, primary_key=True)  # that of the Device
     user = models.CharField(max_length=64, db_index=True)

@@ -132,7 +132,7 @@ class Cost(Struct, array_like=True, gc=False):
 
 class MetricsRecord(Struct, omit_defaults=True):
     """An entry of ``metrics.stream``. ``at`` is a Unix time within the minute that the entry covers. ``named`` counts
-    the events that have a name once more, by queue and name. Release 0.3 and earlier neither write nor read
+    the events that have a name once more, by queue and name. Entries of release 0.3 and earlier have no
     ``timings`` and ``backlog``."""
 
     host: str

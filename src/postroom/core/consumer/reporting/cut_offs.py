@@ -49,8 +49,7 @@ def find_running_events(executors: Executors) -> list[CutOff]:
 
 
 async def record(broker: Broker, events: list[CutOff], release: str) -> None:
-    """Appends the cut-off events, if any, to the metrics stream, and only logs a failure. The record has no counts,
-    and release 0.2 and earlier can read it too."""
+    """Appends the cut-off events, if any, to the metrics stream, and only logs a failure."""
     if not events:
         return
     fields = {"host": socket.gethostname(), "pid": os.getpid(), "at": time.time(), "queues": {}, "release": release}
