@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from msgspec import structs
+
 from postroom.base.policy.key_rules import KeyRules
 
 from .controls import LineLimits
@@ -40,9 +42,12 @@ class LinesCache:
         if lines is None or start.now < lines.head.saved_at - CLOCK_SET_BACK:
             return self._rebuild(start, outdated_lines=None)
         # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
-        is_newest = self._store.holder == max(start.subscribers, default=None)
-        if is_newest and lines.head.rules != self._rules:
-            return self._rebuild(start, outdated_lines=lines)
+        if self._store.holder == max(start.subscribers, default=None):
+            rules = self._rules
+            if rules.total is not None and lines.head.rules == structs.replace(rules, total=None):
+                lines.head.rules = rules  # A total that a deploy adds changes no line.
+            if lines.head.rules != rules:
+                return self._rebuild(start, outdated_lines=lines)
         if not start.holders.issubset(lines.head.holders):  # A session has taken events without the lines.
             return self._rebuild(start, outdated_lines=lines)
         lines.begin(start.now)
