@@ -47,12 +47,11 @@ MEMBERS = {
 }
 """The members to show, for the classes whose others are internal or documented elsewhere."""
 
-OVERLOADED = ("status", "astatus", "cancel", "acancel", "output", "result", "aresult")
+OVERLOADED = ("result", "aresult")
 """The methods of ``Job`` that have only overloads, which Griffe omits."""
 
 ALIASES = {
     "Duration": "float | timedelta",
-    "EventStatus": "JobStatus",
     "JobState": "str",
     "Keep": "str",
     "QueueLike": "Queue | Job | str",

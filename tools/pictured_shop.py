@@ -80,7 +80,7 @@ def sell() -> None:
         send_receipt.enqueue(order, email)
         print_label.enqueue(order, "CH" if order % 100 in (1, 5, 6) else "DE")
         if order % 4 == 0:
-            fulfil_order.with_options(event_id=f"order-{order}").enqueue(order)
+            fulfil_order.with_options(job_id=f"order-{order}").enqueue(order)
             send_sms.enqueue("+1 202 555 0143", f"Order {order} is on its way")
         if order % 20 == 0:
             export_orders.enqueue(order % 97, "csv")

@@ -94,7 +94,7 @@ def cancelled(run: Run, width: int, has_rate: bool) -> None:
 
 def ask(turn: int) -> None:
     """Stands for a request whose answer comes as a notification."""
-    notify_flow("turns", current_event().id, "answer", event_id=f"answer-{turn}")
+    notify_flow("turns", current_event().id, "answer", notification_id=f"answer-{turn}")
 
 
 @flow("turns")

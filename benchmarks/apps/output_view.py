@@ -51,7 +51,7 @@ async def read(readers: int) -> dict[str, int]:
         while not requests.done():
             await asyncio.wait([requests], timeout=0.05)
             while unstarted and len(checked) >= readers:  # All readers are streaming before any job can end.
-                await stream.with_options(event_id=unstarted.pop()).aenqueue(SECONDS, RATE)
+                await stream.with_options(job_id=unstarted.pop()).aenqueue(SECONDS, RATE)
             connections = max(connections, _sockets() - others)
         responses = await requests
     complete = sum(response.text.count("event: output") == SECONDS * RATE for response in responses)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Tick, cron
 from postroom.base.settings import DJANGO
-from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, ShuttingDown, TimeLimitReached
+from postroom.base.signals import Bury, Drop, NeedsNewerCode, Retry, ShuttingDown, TimeLimitReached
 from postroom.base.signals import EventCancelled as JobCancelled
 from postroom.base.version import VERSION as _VERSION
 from postroom.base.wire.encryption import read_keys_from as _read_keys_from
@@ -41,8 +41,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.dead_letter import DeadLetter, on_buried
     from postroom.core.queues.lifespan import lifespan
     from postroom.core.queues.middleware import around_consume, around_publish
-    from postroom.extensions.event_status import EventStatus, aevent_status, event_status
-    from postroom.extensions.event_status import EventStatus as JobStatus
+    from postroom.extensions.event_status import JobStatus, aevent_status, event_status
     from postroom.extensions.flow import flow
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
@@ -66,8 +65,6 @@ __all__ = [
     "Drop",
     "Erased",
     "Event",
-    "EventCancelled",
-    "EventStatus",
     "Flow",
     "FoundJob",
     "FoundJobs",
@@ -156,7 +153,7 @@ _read_keys_from(lambda: current().configuration.encryption_keys())
 _Route.limit_sender = _LimitPublisher()
 
 _LATE = {
-    "extensions.event_status": ("EventStatus", "JobStatus", "aevent_status", "event_status"),
+    "extensions.event_status": ("JobStatus", "aevent_status", "event_status"),
     "extensions.flow": ("flow",),
     "extensions.flows.step_context": ("idempotency_key",),
     "extensions.flows.run": ("AsyncRun", "Run"),

@@ -8,7 +8,7 @@ from functools import partial
 
 from postroom import (
     AsyncRun,
-    EventCancelled,
+    JobCancelled,
     Queue,
     RetryRule,
     Run,
@@ -45,7 +45,7 @@ def loop(number: int, key: str = "ada") -> int:
 def hang(number: int, key: str = "ada") -> int:
     note("begin", n=number, queue=current_event().queue)
     while True:
-        with suppress(TimeLimitReached, EventCancelled):
+        with suppress(TimeLimitReached, JobCancelled):
             time.sleep(0.2)
 
 
@@ -170,5 +170,5 @@ def trip(run: Run, way: str) -> None:
         else:
             run.step({"step": book, "job": book_as_job, "flow": book_as_flow, "hang": hang}[way], "flight")
         run.step(note, "confirmed")
-    except EventCancelled:
+    except JobCancelled:
         run.step(note, "undone")

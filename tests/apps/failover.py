@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import psycopg
 
-from postroom import AsyncRun, Bury, Drop, EventCancelled, Queue, Run, assign_queue, current_event, flow
+from postroom import AsyncRun, Bury, Drop, JobCancelled, Queue, Run, assign_queue, current_event, flow
 from postroom.extend import Extension, current
 
 from .acts import folder, gate, note
@@ -108,7 +108,7 @@ def child(run: Run, case: str):
 def await_payment(run: Run, order: str):
     try:
         run.wait_for("paid", timeout=3600)
-    except EventCancelled:
+    except JobCancelled:
         run.step(write, "released")
         raise
     run.step(write, "shipped")

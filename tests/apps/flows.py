@@ -5,7 +5,7 @@ import signal
 import sqlite3
 import time
 
-from postroom import AsyncRun, EventCancelled, Queue, Run, StepFailed, configure, current_event, flow
+from postroom import AsyncRun, JobCancelled, Queue, Run, StepFailed, configure, current_event, flow
 from postroom.core.runtime.attempt import current_attempt
 
 from .acts import folder, gate, loop, note
@@ -106,7 +106,7 @@ def sell(run: Run, timeout: float | None):
 def book(run: Run):
     try:
         run.step(gated, "never")
-    except EventCancelled:
+    except JobCancelled:
         run.step(note, "undone", n="trip")
 
 
@@ -122,5 +122,5 @@ def busy(run: Run, order: int):
         run.step(note, "begin", n=order)
         while True:
             run.step(lambda: time.sleep(order / 1000))
-    except EventCancelled:
+    except JobCancelled:
         run.step(refund, order)

@@ -109,7 +109,7 @@ def test_retries_are_not_recorded_as_successes(local: Project) -> None:
         shop.until(lambda: shop.result("order-4711") == ("SUCCESS", None))
         shop.python("for _ in range(10): ship.delay()")
         shop.until(lambda: "Most frequent error: OSError: the carrier is down" in problems())
-    story = shop.run("-m", "postroom", "event", "order-4711")
+    story = shop.run("-m", "postroom", "job", "order-4711")
     assert re.findall(r"^attempt \d: (\w+)", story, re.MULTILINE) == ["retried", "failed", "succeeded"]
     assert "OSError: the bank is down" in story
     assert not shop.dead()

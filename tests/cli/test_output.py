@@ -25,7 +25,7 @@ NASTY = "a\x1b]0;owned\x07\x9b2J\u202eb\r\nc"
 
 @pytest.mark.medium
 def test_peek_and_dead_show_escape(local: Project) -> None:
-    local.ok("publish", local.invites, json.dumps({"email": NASTY, "team": 13}), "--event-id", "mine")
+    local.ok("publish", local.invites, json.dumps({"email": NASTY, "team": 13}), "--job-id", "mine")
     for shown in (local.on_terminal("peek", local.invites), local.on_terminal("peek", local.invites, "--json")):
         assert shown.status == 0
         _has_no_controls(shown.out)
@@ -81,8 +81,8 @@ def test_no_text_forges_a_record_or_reaches_the_terminal_through_any_command(loc
         ["dead", "list", "quoting"],
         ["dead", "show", "quoting", strange_id],
         ["search", "needle"],
-        ["event", "quoting", strange_id],
-        ["event", strange_queue, strange_id],
+        ["job", "quoting", strange_id],
+        ["job", strange_queue, strange_id],
         ["check", "problems"],
         ["check", "queues"],
         ["doctor"],

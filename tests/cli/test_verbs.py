@@ -83,14 +83,14 @@ def test_queues_are_watched_until_the_user_stops_it(local: Project) -> None:
 
 
 def test_publish_takes_an_id_and_a_delay(local: Project) -> None:
-    assert local.ok("publish", local.invites, "--event-id", "mine", "--delay", "60", TEAM_7) == "mine\n"
+    assert local.ok("publish", local.invites, "--job-id", "mine", "--delay", "60", TEAM_7) == "mine\n"
     assert local.figures(local.invites)["delayed"] == 1
 
 
 @pytest.mark.medium
 def test_delayed_events_are_taken_back_by_the_beginning_of_their_ids(local: Project) -> None:
     for event in ("report-7", "report-8", "report"):
-        local.ok("publish", local.invites, "--event-id", event, "--delay", "60", TEAM_7)
+        local.ok("publish", local.invites, "--job-id", event, "--delay", "60", TEAM_7)
     refused = local.command("cancel", local.invites, "report-")
     assert (refused.status, refused.out) == (1, "")
     assert "2 delayed jobs begin with report-, report-7 and report-8 among them" in refused.err
@@ -103,7 +103,7 @@ def test_delayed_events_are_taken_back_by_the_beginning_of_their_ids(local: Proj
 @pytest.mark.medium
 def test_failed_events_run_now_after_the_fix(local: Project) -> None:
     local.retry_after_an_hour()
-    local.ok("publish", local.invites, "--event-id", "planned", "--delay", "3600", TEAM_7)
+    local.ok("publish", local.invites, "--job-id", "planned", "--delay", "3600", TEAM_7)
     local.ok("publish", local.invites, stdin=f"{TEAM_13}\n" * 3)
     local.consume_until(lambda: local.broker_figures(local.invites).delayed == 4)
     shown = local.ok("peek", local.invites, "--delayed")

@@ -11,7 +11,7 @@ import pytest
 from postroom import (
     Bury,
     Drop,
-    EventStatus,
+    JobStatus,
     Progress,
     Queue,
     Run,
@@ -50,11 +50,11 @@ def test_an_event_without_a_kept_result_has_a_status(postroom: Room) -> None:
 
     done, fails = queue_json_publish("orders", 7), queue_json_publish("orders", 13)
     later = queue_json_publish("orders", 8, delay=60)
-    assert event_status("orders", done) == EventStatus("ready")
+    assert event_status("orders", done) == JobStatus("ready")
     assert event_status("orders", later).state == "delayed"
     assert 50 < (event_status("orders", later).due or 0) <= 60
     postroom.drain(raises=False)
-    assert event_status("orders", done) == EventStatus("unknown", outcome="succeeded")
+    assert event_status("orders", done) == JobStatus("unknown", outcome="succeeded")
     dead = event_status("orders", fails)
     assert (dead.state, dead.attempt) == ("dead", 2)
     assert "ValueError: no luck" in dead.error
@@ -82,7 +82,7 @@ def test_results_are_kept(postroom: Room) -> None:
     done, wrong = queue_json_publish("reports", 7), queue_json_publish("reports", 13)
     buried = queue_json_publish("reports", 14)
     postroom.drain(raises=False)
-    assert event_status("reports", done) == EventStatus("done", result={"pages": 7})
+    assert event_status("reports", done) == JobStatus("done", result={"pages": 7})
     assert event_status("reports", wrong).state == "done"
     assert "its result was not kept: the result is not JSON" in event_status("reports", wrong).error
     inspected = broker().find("reports", buried)
@@ -98,7 +98,7 @@ def test_an_event_whose_result_is_too_large_is_done(postroom: Room, caplog: pyte
     small, large = queue_json_publish("exports", 2000), queue_json_publish("exports", 1 << 20)
     allowed = queue_json_publish("large_exports", 1 << 20)
     postroom.drain()
-    assert event_status("exports", small) == EventStatus("done", result="x" * 2000)
+    assert event_status("exports", small) == JobStatus("done", result="x" * 2000)
     assert len(event_status("large_exports", allowed).result) == 1 << 20
     status = event_status("exports", large)
     assert (status.state, status.result, broker().figures("exports").dead) == ("done", None, 0)
@@ -107,7 +107,7 @@ def test_an_event_whose_result_is_too_large_is_done(postroom: Room, caplog: pyte
     queue_json_publish("exports", 1, event_id=large)
     assert event_status("exports", large).state == "ready"
     postroom.drain()
-    assert event_status("exports", large) == EventStatus("done", result="x")
+    assert event_status("exports", large) == JobStatus("done", result="x")
 
 
 def test_an_event_whose_result_is_too_deep_for_pydantic_is_done(postroom: Room) -> None:
@@ -125,7 +125,7 @@ def test_an_event_whose_result_is_too_deep_for_pydantic_is_done(postroom: Room) 
     assert "nested too deeply" in status.error
 
 
-_seen: list[EventStatus] = []
+_seen: list[JobStatus] = []
 
 
 def test_an_id_with_a_kept_result_is_published_again(postroom: Room) -> None:
@@ -140,7 +140,7 @@ def test_an_id_with_a_kept_result_is_published_again(postroom: Room) -> None:
 
     for number, state, result in ((1, "done", 1), (2, "done", 2), (13, "dead", None), (3, "done", 3)):
         queue_json_publish("reports", number, event_id="report-1")
-        assert event_status("reports", "report-1") == EventStatus("ready")
+        assert event_status("reports", "report-1") == JobStatus("ready")
         postroom.drain()
         status = event_status("reports", "report-1")
         assert (status.state, status.result) == (state, result)
@@ -157,7 +157,7 @@ def test_an_ended_flow_ignores_its_id_if_it_is_published_again(postroom: Room) -
         queue_json_publish("reports", number, event_id="report-1")
         assert event_status("reports", "report-1").state == ("ready" if number == 1 else "done")
         postroom.drain()
-        assert event_status("reports", "report-1") == EventStatus("done", result=1)
+        assert event_status("reports", "report-1") == JobStatus("done", result=1)
 
 
 def look(page: int) -> None:
@@ -183,12 +183,12 @@ def test_the_status_follows_a_flow_to_its_result(postroom: Room) -> None:
         return run.wait_for("paid")
 
     sale = queue_json_publish("sales", 7)
-    assert event_status("sales", sale) == EventStatus("ready")
+    assert event_status("sales", sale) == JobStatus("ready")
     postroom.drain()
-    assert event_status("sales", sale) == EventStatus("waiting")
+    assert event_status("sales", sale) == JobStatus("waiting")
     notify_flow("sales", sale, "paid", "by card")
     postroom.drain()
-    assert event_status("sales", sale) == EventStatus("done", result="by card")
+    assert event_status("sales", sale) == JobStatus("done", result="by card")
 
 
 def test_invalid_keep_results_is_refused() -> None:

@@ -81,7 +81,7 @@ def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhe
     assert sorted(lengths()) == ["13 15"] * 4 + ["13 flow"]
     anywhere.until(lambda: ids[0] in command("search", "ada@example.com"))
 
-    texts = [command("event", event_id) for event_id in (*ids, flow_id)]
+    texts = [command("job", event_id) for event_id in (*ids, flow_id)]
     texts += [command("dead", "show", "sign_up", ids[3]), command("search", "--queue", SCHEDULES), command("doctor")]
     assert '"password": "**********"' in texts[0]
     pages = []

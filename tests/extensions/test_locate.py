@@ -124,7 +124,7 @@ for job, ending, event_id in events:
         except JobFailed:
             answer["result"] = "JobFailed"
     answers.append(answer)
-answers[-1]["command"] = json.loads(command("event", job.queue.name, event_id, "--json"))["outcome"]
+answers[-1]["command"] = json.loads(command("job", job.queue.name, event_id, "--json"))["outcome"]
 print(json.dumps(answers))
 """
 

@@ -13,7 +13,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from postroom import Bury, Drop, EventStatus, RetryRule, Run, current_event, flow, job, notify_flow
+from postroom import Bury, Drop, JobStatus, RetryRule, Run, current_event, flow, job, notify_flow
 from postroom.core.runtime.runtime import override
 from postroom.errors import BrokerError, JobFailed, PostroomError, ResultTimeout
 from postroom.extensions.results import outcomes
@@ -77,7 +77,7 @@ def test_async_callers_run_the_workers_too(postroom):
         for method, twin in (("result", "aresult"), ("status", "astatus"), ("cancel", "acancel")):
             with pytest.raises(PostroomError, match=f"square.{method} would block .* await {twin} instead"):
                 getattr(square, method)(ids[0])
-        assert await square.astatus(ids[0]) == EventStatus("ready")
+        assert await square.astatus(ids[0]) == JobStatus("ready")
         assert await square.acancel(ids.pop())
         return await asyncio.gather(*map(square.aresult, ids))
 
@@ -97,7 +97,7 @@ def test_an_id_that_is_used_again_has_the_new_result(postroom):
     def echo(n: int) -> int:
         return n
 
-    assert [echo.result(echo.with_options(event_id="same").enqueue(n)) for n in (1, 2)] == [1, 2]
+    assert [echo.result(echo.with_options(job_id="same").enqueue(n)) for n in (1, 2)] == [1, 2]
 
 
 @pytest.mark.parametrize("queue", [None, "shared"])
@@ -109,8 +109,8 @@ def test_an_id_that_is_used_again_and_discarded_loses_the_earlier_result(postroo
             raise Drop("nobody needs it")
         return n
 
-    assert echo.result(echo.with_options(event_id="same").enqueue(1)) == 1
-    echo.with_options(event_id="same", **({"delay": 60, "expires": 1} if end == "expired" else {})).enqueue(2)
+    assert echo.result(echo.with_options(job_id="same").enqueue(1)) == 1
+    echo.with_options(job_id="same", **({"delay": 60, "expires": 1} if end == "expired" else {})).enqueue(2)
     if end == "cancelled":
         assert echo.cancel("same") is True
     with pytest.raises(JobFailed, match=end):
@@ -121,11 +121,11 @@ def test_an_id_that_is_used_again_and_discarded_loses_the_earlier_result(postroo
 def test_a_discarded_duplicate_of_an_event_that_runs_once_keeps_the_result(postroom, tmp_path, queue):
     bind(engine := create_engine(f"sqlite:///{tmp_path}/application.db"))
     make = returning(int, 1, once=True, queue=queue)
-    assert make.result(make.with_options(event_id="same").enqueue()) == 1
-    make.with_options(event_id="same").enqueue()
+    assert make.result(make.with_options(job_id="same").enqueue()) == 1
+    make.with_options(job_id="same").enqueue()
     assert make.cancel("same", running=True) is True
     assert make.result("same") == 1
-    make.with_options(event_id="same", delay=60, expires=1).enqueue()
+    make.with_options(job_id="same", delay=60, expires=1).enqueue()
     assert make.result("same") == 1
     engine.dispose()
 
@@ -166,7 +166,7 @@ def test_a_cancelled_or_expired_event_has_failed(postroom):
         make.result(cancelled)
     with pytest.raises(JobFailed, match="it expired"):
         make.result(expired)
-    assert make.result(make.with_options(event_id=cancelled).enqueue()) == 1
+    assert make.result(make.with_options(job_id=cancelled).enqueue()) == 1
 
 
 @pytest.mark.parametrize(("declare", "said"), [
@@ -293,10 +293,10 @@ def test_results_come_from_a_consumer(anywhere, monkeypatch):
 def test_a_reused_id_does_not_return_the_earlier_result(anywhere, monkeypatch):
     app = application(anywhere, monkeypatch)
     consumer = anywhere.consumer("--all", app=APP)
-    assert app.add.result(app.add.with_options(event_id="same").enqueue(2, 2), TIMEOUT) == app.Sum(4)
+    assert app.add.result(app.add.with_options(job_id="same").enqueue(2, 2), TIMEOUT) == app.Sum(4)
     consumer.terminate()
     consumer.wait(TIMEOUT)
-    app.add.with_options(event_id="same").enqueue(5, 5)
+    app.add.with_options(job_id="same").enqueue(5, 5)
     if anywhere.url.startswith("amqp"):  # it cannot look up a waiting event
         assert app.add.result("same", 0) == app.Sum(4)
         return
@@ -313,11 +313,11 @@ def test_the_command_event_shows_a_cancelled_job(stage, monkeypatch):
 
     def event(*arguments):
         before = len(stage.log())
-        stage.fork("-m", "postroom", "event", *arguments, "--app", APP).wait(TIMEOUT)
+        stage.fork("-m", "postroom", "job", *arguments, "--app", APP).wait(TIMEOUT)
         return stage.log()[before:]
 
     for event_id in ("sum-1", "sum-2", "sum-3"):
-        app.add.with_options(event_id=event_id, delay=3600).enqueue(1, 2)
+        app.add.with_options(job_id=event_id, delay=3600).enqueue(1, 2)
     assert app.add.cancel("sum-1") is True
     assert "it was cancelled" in event("sum-1")
     assert "it was cancelled" in event("add", "sum-1")

@@ -3,7 +3,7 @@
 import asyncio
 from typing import assert_type
 
-from postroom import EventStatus, Job, JobStatus, RunningJob, current_job, event_status, job
+from postroom import Job, JobStatus, RunningJob, current_job, event_status, job
 
 
 @job
@@ -44,10 +44,10 @@ async def results(event_id: str) -> None:
     assert_type(export.result(event_id), int)
     assert_type(await export.aresult(event_id, timeout=5), int)
     assert_type(await asyncio.create_task(export.aresult(event_id)), int)
-    assert_type(export.status(event_id), EventStatus)
+    assert_type(export.status(event_id), JobStatus)
     assert_type(await export.acancel(event_id, running=True), bool | None)
     assert_type(export.status(job_id=event_id), JobStatus)
-    assert_type(export.result(event_id=event_id), int)
+    assert_type(export.result(job_id=event_id), int)
     assert_type(current_job(), RunningJob)
     send_invite.with_options(job_id="invite-7").enqueue(7)
     declared: Job[..., bool] = send_invite

@@ -29,10 +29,10 @@ def begin() -> None:
         note("samples", name, {"sent": outline(value), "is_reply": sample.is_reply, "is_misread": sample.is_misread})
         if name in receivers:
             with noting_errors(f"{name}.argument"):
-                receivers[name].with_options(event_id=f"{name}.argument").enqueue(value)
+                receivers[name].with_options(job_id=f"{name}.argument").enqueue(value)
         if name in producers:
-            producers[name].with_options(event_id=f"{name}.result").enqueue()
-        replay.with_options(event_id=f"{name}.step").enqueue(name)
+            producers[name].with_options(job_id=f"{name}.result").enqueue()
+        replay.with_options(job_id=f"{name}.step").enqueue(name)
 
 
 def resume() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from postroom import AsyncRun, Bury, EventCancelled, Queue, Run, StepFailed, flow
+from postroom import AsyncRun, Bury, JobCancelled, Queue, Run, StepFailed, flow
 from soaks.chaos.history import Reached, StepBegan, write
 from soaks.chaos.programs import (
     ASYNC,
@@ -71,7 +71,7 @@ def sync_flow(run: Run, program: Program) -> list[str]:
                 results.append(TIMED_OUT)
             except StepFailed as failure:
                 results += _after_failure(program, index, failure)
-    except EventCancelled:
+    except JobCancelled:
         run.once(write_effect, _compensation(program))
         raise
     return results
@@ -87,7 +87,7 @@ async def async_flow(run: AsyncRun, program: Program) -> list[str]:
                 results.append(TIMED_OUT)
             except StepFailed as failure:
                 results += _after_failure(program, index, failure)
-    except EventCancelled:
+    except JobCancelled:
         await run.once(write_effect, _compensation(program))
         raise
     return results

@@ -287,21 +287,21 @@ def maybe_undo_the_last(events: list[str]) -> None:
 def publish(workload: Workload, event: str) -> None:
     job, options = draw_event(workload, event, database.in_transaction())
     if workload.is_task:
-        celery_tasks.call(workload.queue, job, options)
+        celery_tasks.call(workload.queue, job, {"event_id": event, **options})
     elif workload.is_job:
         its, arguments = draw_call(workload, job, event)
-        its.with_options(**options).enqueue(**arguments)
+        its.with_options(job_id=event, **options).enqueue(**arguments)
     else:
-        queue_json_publish(QUEUES[workload.queue], job, **options)
+        queue_json_publish(QUEUES[workload.queue], job, event_id=event, **options)
 
 
 async def publish_async(workload: Workload, event: str, transaction: bool) -> None:
     job, options = draw_event(workload, event, transaction)
     if workload.is_job:
         its, arguments = draw_call(workload, job, event)
-        call = its.with_options(**options).aenqueue(**arguments)
+        call = its.with_options(job_id=event, **options).aenqueue(**arguments)
     else:
-        call = aqueue_json_publish(QUEUES[workload.queue], job, **options)
+        call = aqueue_json_publish(QUEUES[workload.queue], job, event_id=event, **options)
     await (asyncio.gather(call) if chance.random() < 0.5 else call)  # in another task, it must still join
 
 
@@ -337,7 +337,7 @@ def draw_event(workload: Workload, event: str, transaction: bool) -> tuple[Job, 
     write(Publish(time.monotonic(), event, node(), workload.queue, job.key, **facts, **options))
     if workload.priorities and not urgent:
         options["priority"] = chance.randint(-2, 2)
-    return job, {"event_id": event, **options}
+    return job, options
 
 
 def start_flow(queue: str, operations: list[Operation], event: str) -> None:
@@ -351,7 +351,7 @@ def notify(queue: str, flow: str, value: str, event: str) -> None:
     write(
         Publish(time.monotonic(), event, node(), queue, value, transaction=database.in_transaction(), notifies=flow)
     )
-    notify_flow(queue, flow, NOTIFICATION, value, event_id=value)
+    notify_flow(queue, flow, NOTIFICATION, value, notification_id=value)
 
 
 def cancel(queue: str, event: str) -> None:

@@ -3,7 +3,7 @@
 Deleting the event would not do. The later tasks of a chain have no event yet, stamps are in the payload, and a chord
 must learn that one of its tasks will not run. So revocations are entries of a stream that executors follow.
 
-``terminate`` raises ``EventCancelled`` in the task, whatever ``signal`` says, and its process is killed after
+``terminate`` raises ``JobCancelled`` in the task, whatever ``signal`` says, and its process is killed after
 ``--kill-after``.
 """
 

@@ -51,7 +51,6 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("--urgent", action="store_true", help="the job overtakes waiting jobs that are not urgent")
     parser.add_argument(
         "--job-id",
-        "--event-id",
         metavar="ID",
         help="the job's id, so that you can enqueue the same job again; needs the payload on the command line",
     )

@@ -19,7 +19,7 @@ from postroom.base.wire.message import time_in_id
 from postroom.errors import PostroomError
 
 if TYPE_CHECKING:
-    from postroom.extensions.event_status import EventStatus
+    from postroom.extensions.event_status import JobStatus
 
 PATH: Final = "/postroom-event"
 TEMPLATES: Final = ("postroom/job_progress.html", "postroom/event_progress.html")
@@ -86,12 +86,12 @@ def _may_still_be_published(signed: str, event_id: str) -> bool:
 
 def render_ready(queue: str, event_id: str) -> SafeString:
     """Renders what a page shows until its first poll."""
-    from postroom.extensions.event_status import EventStatus
+    from postroom.extensions.event_status import JobStatus
 
-    return shown(queue, event_id, EventStatus("ready"))
+    return shown(queue, event_id, JobStatus("ready"))
 
 
-def shown(queue: str, event_id: str, status: "EventStatus") -> SafeString:
+def shown(queue: str, event_id: str, status: "JobStatus") -> SafeString:
     """Renders the progress template, which a project may override."""
     fraction: float | None = None
     if status.phase == "succeeded":

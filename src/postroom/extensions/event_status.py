@@ -38,7 +38,7 @@ PhaseName = Literal[
 """The values of ``Phase`` that a status can have, as plain text, which is their public type."""
 
 
-class EventStatus(ResponseStruct, frozen=True):
+class JobStatus(ResponseStruct, frozen=True):
     """A job at one moment. A FastAPI endpoint can return it, and ``dict(status)`` is its JSON data.
 
     Attributes:
@@ -87,10 +87,7 @@ class EventStatus(ResponseStruct, frozen=True):
         return phase_for_state(self.outcome or self.state)
 
 
-JobStatus = EventStatus
-
-
-def event_status(queue: QueueLike, event_id: str) -> EventStatus:
+def event_status(queue: QueueLike, event_id: str) -> JobStatus:
     """Returns a ``JobStatus``, which says where a job is, how far it is, and what became of it.
 
     Args:
@@ -106,16 +103,16 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
     return _read_status(find_route(queue), event_id)
 
 
-async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
+async def aevent_status(queue: QueueLike, event_id: str) -> JobStatus:
     """Returns the status like ``event_status``, from async code."""
     return await current().workers.call_in_thread(partial(_read_status, find_route(queue), event_id))
 
 
-def _read_status(route: Route[Any], event_id: str) -> EventStatus:
+def _read_status(route: Route[Any], event_id: str) -> JobStatus:
     queue = route.name
     event_id = id_for_job(route.job, event_id)
     if not may_be_id(queue, event_id):
-        return EventStatus("unknown")
+        return JobStatus("unknown")
     publish_unrelayed()
     facts = locate(broker(), queue, event_id)
     if facts.outcome is Outcome.CANCELLED:
@@ -130,7 +127,7 @@ def _read_status(route: Route[Any], event_id: str) -> EventStatus:
             error = f"its result cannot be read: {problem}"
     state = cast("State", facts.state.value)
     outcome: Any = None if facts.outcome is None else facts.outcome.value
-    status = EventStatus(
+    status = JobStatus(
         state,
         attempt=facts.attempt,
         error=error,

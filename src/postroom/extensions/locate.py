@@ -44,7 +44,7 @@ OUTBOX_TIMEOUT = 5.0
 
 
 class EventFacts(Struct):
-    """How an event stands. The first fields are those of ``EventStatus``. ``found`` is the event as the broker has
+    """How an event stands. The first fields are those of ``JobStatus``. ``found`` is the event as the broker has
     shown it, and ``stored`` its row in ``results``. ``is_guess`` marks an event that RabbitMQ may hold."""
 
     state: EventState

@@ -4,7 +4,7 @@ import aiohttp
 import httpx
 import pytest
 
-from postroom import Bury, EventCancelled, TimeLimitReached
+from postroom import Bury, JobCancelled, TimeLimitReached
 from postroom.base.policy.timeouts import is_caused_by_timeout
 
 
@@ -47,5 +47,5 @@ def test_a_timeout_is_recognised_through_chains_and_groups(error, expected):
 def test_an_error_in_a_cancelled_task_is_a_timeout_only_if_the_time_limit_has_led_to_it():
     in_cleanup = linked(ValueError(), context=asyncio.CancelledError())
     assert is_caused_by_timeout(in_cleanup, TimeLimitReached())
-    assert not is_caused_by_timeout(in_cleanup, EventCancelled())
+    assert not is_caused_by_timeout(in_cleanup, JobCancelled())
     assert not is_caused_by_timeout(ValueError(), TimeLimitReached())

@@ -15,7 +15,7 @@ from postroom.core.runtime.runtime import settings
 from tests.public_interface import FOR_USERS, listed
 
 NEED_DJANGO = ("postroom.django", "postroom.processors")
-RESULTS = {"DeadLetter", "Event", "EventStatus", "Flow", "JobStatus", "Progress", "QueueFigures", "Queue.decode"}
+RESULTS = {"DeadLetter", "Event", "Flow", "JobStatus", "Progress", "QueueFigures", "Queue.decode"}
 """What Postroom builds or calls itself."""
 NOT_DURATIONS = {"headers", "since", "parts", "twice", "out_of_order", "late", "crash_after_effect"}
 MINUTE = timedelta(minutes=1)

@@ -1,4 +1,4 @@
-"""An endpoint of FastAPI or Flask can return an ``EventStatus``."""
+"""An endpoint of FastAPI or Flask can return an ``JobStatus``."""
 
 import flask
 import pydantic
@@ -6,9 +6,9 @@ import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from postroom import EventStatus, Progress
+from postroom import JobStatus, Progress
 
-STATUS = EventStatus("running", progress=Progress(1.0, 4.0, "page 1"))
+STATUS = JobStatus("running", progress=Progress(1.0, 4.0, "page 1"))
 AS_JSON = {
     "state": "running",
     "attempt": 1,
@@ -24,7 +24,7 @@ AS_JSON = {
 
 
 class Export(pydantic.BaseModel):
-    status: EventStatus
+    status: JobStatus
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
@@ -36,7 +36,7 @@ def test_fastapi_serialises_a_status_and_lists_it_in_openapi():
         return STATUS
 
     @app.get("/annotated")
-    def annotated() -> EventStatus:
+    def annotated() -> JobStatus:
         return STATUS
 
     @app.get("/nested")

@@ -26,7 +26,7 @@ __all__ = ["address", "broker", "jobs", "pytestmark"]
 APP = """
 import os, time, psycopg
 from pathlib import Path
-from postroom import EventCancelled, Run, assign_queue, configure, flow
+from postroom import JobCancelled, Run, assign_queue, configure, flow
 configure(broker=os.environ["URL"], outbox="app:connect")
 
 def connect():
@@ -42,7 +42,7 @@ def job(name: str) -> None:
     try:
         while name.startswith("slow") and not Path(name).exists():
             time.sleep(0.01)
-    except EventCancelled:
+    except JobCancelled:
         note("interrupted")
         raise
 

@@ -4,7 +4,7 @@ import pytest
 
 from postroom import (
     Bury,
-    EventCancelled,
+    JobCancelled,
     Progress,
     Queue,
     Retry,
@@ -56,7 +56,7 @@ def test_a_cancelled_flow_compensates_at_once(postroom, operation):
         run.step(do, "charge")
         try:
             OPERATIONS[operation](run)
-        except EventCancelled:
+        except JobCancelled:
             run.step(lambda: do("refund" if current().clock() - began < 60 else "late refund"))
             run.sleep(1)
             run.step(do, "mailed")
@@ -106,7 +106,7 @@ def test_a_flow_that_begins_during_the_call_does_not_outrun_the_signal(postroom)
         run.step(do, "charge")
         try:
             run.wait_for("paid")
-        except EventCancelled:
+        except JobCancelled:
             return run.step(do, "refund")
         return run.step(do, "ship")
 
@@ -128,7 +128,7 @@ def test_a_notification_after_the_cancellation_does_not_end_the_wait(postroom):
     async def sell(run):
         try:
             await run.wait_for("paid")
-        except EventCancelled:
+        except JobCancelled:
             return await run.step(do, "release")
         return await run.step(do, "ship")
 

@@ -16,14 +16,14 @@ def test_a_second_start_with_the_same_id_repeats_nothing(postroom, state):
         run.wait_for("paid")
         run.step(do, "ship")
 
-    sell.with_options(event_id="order").enqueue(1)
+    sell.with_options(job_id="order").enqueue(1)
     if state == "dead":
         broken.add("ship")
     if state != "waiting":
         notify_flow(sell, "order", "paid")
     postroom.drain(raises=False)
     broken.clear()
-    sell.with_options(event_id="order").enqueue(2)
+    sell.with_options(job_id="order").enqueue(2)
     notify_flow(sell, "order", "paid")
     postroom.drain()
     if state == "dead":

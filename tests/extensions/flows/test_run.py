@@ -81,7 +81,7 @@ def test_a_notification_with_a_known_id_is_ignored_even_after_a_restart(postroom
 
     event = queue_json_publish("shop", None)
     for payment in "aabab":
-        notify_flow("shop", event, "paid", payment, event_id=payment)
+        notify_flow("shop", event, "paid", payment, notification_id=payment)
         postroom.drain()
     assert effects == ["a", "b"]
 
@@ -433,13 +433,13 @@ def test_a_rewound_wait_needs_a_new_notification(postroom):
         run.wait_for("never")
 
     event = queue_json_publish("shop", None)
-    notify_flow("shop", event, "approval", "first", event_id="1")
+    notify_flow("shop", event, "approval", "first", notification_id="1")
     postroom.drain()
     rewind_flow("shop", event, "do")
-    notify_flow("shop", event, "approval", "first", event_id="1")
+    notify_flow("shop", event, "approval", "first", notification_id="1")
     postroom.drain()
     assert effects == ["draft", "first", "draft"]
-    notify_flow("shop", event, "approval", "second", event_id="2")
+    notify_flow("shop", event, "approval", "second", notification_id="2")
     postroom.drain()
     assert effects == ["draft", "first", "draft", "second"]
 

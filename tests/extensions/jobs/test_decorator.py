@@ -149,7 +149,7 @@ def test_options_reach_the_queue_the_worker_and_the_publish(postroom):
 
     in_berlin = rebuild.with_options(headers={"tenant": "berlin"})
     in_berlin.enqueue(delay=1)
-    in_berlin.with_options(event_id="latest").enqueue(delay=2)
+    in_berlin.with_options(job_id="latest").enqueue(delay=2)
     postroom.drain()
     assert seen == [(2, "all", "latest", {"tenant": "berlin"})]
     assert rebuild.queue.max_attempts == 2

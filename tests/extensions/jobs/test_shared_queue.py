@@ -93,8 +93,8 @@ def test_only_some_jobs_run_once(postroom, tmp_path):
         return "sent"
 
     for _ in range(2):
-        charge.with_options(event_id="charge").enqueue()
-        notify.with_options(event_id="notify").enqueue()
+        charge.with_options(job_id="charge").enqueue()
+        notify.with_options(job_id="notify").enqueue()
     postroom.drain()
     assert runs == ["charge", "notify@notify", "notify@notify"]
     assert (cancel_event(charge, "to come"), cancel_event(notify, "to come too")) == (True, False)
@@ -110,7 +110,7 @@ def test_two_jobs_that_run_once_may_use_the_same_key(postroom, tmp_path):
         job("receipt", queue="billing", once=True)(lambda: runs.append("receipt")),
     ]
     for each in jobs * 2:
-        each.with_options(event_id="order-7").enqueue()
+        each.with_options(job_id="order-7").enqueue()
     postroom.drain()
     assert runs == ["charge", "receipt"]
     engine.dispose()
@@ -122,7 +122,7 @@ def named(name):
 
 def test_two_jobs_with_the_same_key_have_their_own_status_result_and_cancellation(postroom):
     charge, receipt, refund = map(named, ("charge", "receipt", "refund"))
-    ids = [each.with_options(event_id="order-7").enqueue() for each in (charge, receipt, refund)]
+    ids = [each.with_options(job_id="order-7").enqueue() for each in (charge, receipt, refund)]
     assert refund.cancel("order-7") is True
     assert [each.status("order-7").state for each in (charge, receipt, refund)] == ["ready", "ready", "unknown"]
     assert [charge.result("order-7"), receipt.result("order-7")] == ["charge", "receipt"]
@@ -130,9 +130,9 @@ def test_two_jobs_with_the_same_key_have_their_own_status_result_and_cancellatio
         refund.result(ids[2])
     assert ids == ["order-7@charge", "order-7@receipt", "order-7@refund"]
     assert charge.result(ids[0]) == event_status("billing", ids[0]).result == "charge"
-    assert charge.with_options(event_id=ids[0]).enqueue() == ids[0]
+    assert charge.with_options(job_id=ids[0]).enqueue() == ids[0]
     with pytest.raises(PostroomError, match=r"x@charge.* 1 to 128 printable"):
-        charge.with_options(event_id="x" * 122).enqueue()
+        charge.with_options(job_id="x" * 122).enqueue()
 
 
 @pytest.mark.parametrize("enqueue", [
@@ -147,7 +147,7 @@ def test_a_job_does_not_answer_for_the_id_of_another(postroom, enqueue):
     assert charge.result(event_id) == "charge"
     with pytest.raises(ResultTimeout, match=f"for {event_id} after .* the id may be wrong, .* ends in 'charge'"):
         receipt.result(event_id)
-    receipt.with_options(event_id=event_id).enqueue()
+    receipt.with_options(job_id=event_id).enqueue()
     assert receipt.result(event_id) == "receipt"
 
 
@@ -238,11 +238,11 @@ def test_commands_find_the_id_that_enqueue_returns(stage):
     event_id = stage.log().partition("id: ")[2].split()[0]
     stage.consumer("--all", app=APP)
     stage.until(lambda: "succeeded" in command(stage, "search", event_id))
-    assert "succeeded" in command(stage, "event", event_id)
+    assert "succeeded" in command(stage, "job", event_id)
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("arguments", [("event", "known", "any"), ("process_queue", "--queue", "known")])
+@pytest.mark.parametrize("arguments", [("job", "known", "any"), ("process_queue", "--queue", "known")])
 def test_a_command_that_is_given_a_job_names_its_queue(stage, arguments):
     assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(TIMEOUT) != 0
     assert "the job 'known' is on the queue 'github'" in stage.log()

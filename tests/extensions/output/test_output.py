@@ -239,7 +239,7 @@ def test_what_a_killed_step_has_left_is_void(postroom, item, max_attempts):
                 named.step(leave_a_chunk, item)
 
     FAILURES["killed"] = 1
-    assert list(story.output(story.with_options(event_id="killed").enqueue())) == []
+    assert list(story.output(story.with_options(job_id="killed").enqueue())) == []
 
 
 def test_the_attempt_with_the_result_wins_against_one_that_writes_late(postroom):
@@ -274,7 +274,7 @@ def test_a_silent_call_replaces_the_output_of_an_earlier_one_with_its_id(postroo
             write_output(word)
 
     for words in (["a"], []):
-        answer.with_options(event_id="same").enqueue(words)
+        answer.with_options(job_id="same").enqueue(words)
         postroom.drain()
         assert shown(answer.output("same")) == words
 

@@ -31,7 +31,7 @@ def test_the_wait_on_unknown_is_bounded_and_begins_when_the_run_was_last_seen():
 def test_workers_name_all_that_they_hold_or_have_delayed(simulated):
     app = importlib.import_module(SCHEDULED)
     crowded = app.JOBS["crowded"]
-    retrying = crowded.with_options(event_id=tick_id("sync", datetime.now(UTC))).enqueue(app.UNREACHABLE)
+    retrying = crowded.with_options(job_id=tick_id("sync", datetime.now(UTC))).enqueue(app.UNREACHABLE)
     held = crowded.enqueue_many([(7,)] * (MAX_RUNNING + 10))
     worker = simulated.consumer("--queue", "crowded", app=SCHEDULED)
     simulated.until(lambda: len(simulated.ns("begin")) == 3 and not broker().figures("crowded").ready)

@@ -9,7 +9,7 @@ import pytest
 
 from postroom import (
     Bury,
-    EventCancelled,
+    JobCancelled,
     Run,
     StepFailed,
     cancel_event,
@@ -125,7 +125,7 @@ def test_a_cancelled_flow_is_shown_until_it_has_compensated(postroom: Room) -> N
     def sell(run: Run, order: str) -> None:
         try:
             run.wait_for_any("paid", "declined", timeout=3600)
-        except EventCancelled:
+        except JobCancelled:
             run.wait_for("refunded")
 
     event = queue_json_publish("shop", "a")

@@ -170,7 +170,7 @@ def test_a_search_that_finds_nothing_mentions_the_outbox(shop: Shop) -> None:
         "The outbox of shop:connect was not searched. It holds 2 jobs that the broker has not received yet."
     )
     assert expected_text in said("search", "ada@example.com")
-    assert expected_text in said("event", "invite-7")
+    assert expected_text in said("job", "invite-7")
     assert expected_text not in said("search", "ada@example.com", "--queue", shop.idle)
 
 

@@ -85,13 +85,13 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
         (project.folder / "go").touch()
         consumer.terminate()
         consumer.communicate(timeout=TIMEOUT)
-    report = json.loads(project.ok("event", events[0].id, "--json"))
+    report = json.loads(project.ok("job", events[0].id, "--json"))
     assert [each["outcome"] for each in report["attempts"]] == ["consumed"]
     if shows_events:
         assert [each["id"] for each in report["children"]] == ["the-mail"]
         assert report["payload"] == {"order": 4711, "do": "mail"}
-        assert "working on 4711" in project.ok("event", orders, events[0].id)
-    assert f"enqueued by  {orders} {events[0].id}" in project.ok("event", mails, "the-m")
+        assert "working on 4711" in project.ok("job", orders, events[0].id)
+    assert f"enqueued by  {orders} {events[0].id}" in project.ok("job", mails, "the-m")
     nothing = project.ok("search", "4712")
     assert "no job matches, but the search was incomplete" in nothing
     assert "may be missing, because" in nothing
@@ -215,14 +215,14 @@ def test_an_event_is_found_by_its_kept_result_while_the_history_is_away(tmp_path
     broker = connect(project.broker)
     require_results(broker, project.invites).set_own("pay-4711", ResultState.DONE, "", b'"receipt"', 3600)
     broker.close()
-    assert "receipt" in project.ok("event", "pay-4711")
+    assert "receipt" in project.ok("job", "pay-4711")
 
     with (tmp_path / "shop" / "queues.py").open("a") as module:
         module.write(f"\nimport os\nos.environ['POSTROOM_HISTORY'] = 'postgresql:///shop?host={tmp_path}'\n")
-    page = project.ok("event", "pay-4711")
+    page = project.ok("job", "pay-4711")
     assert "receipt" in page
     assert "could not be read from the history" in page
-    unknown = project.command("event", "pay-4712").err
+    unknown = project.command("job", "pay-4712").err
     assert "nothing is known about the job 'pay-4712'" in unknown
     assert "the history could not be read" in unknown
 

@@ -78,6 +78,8 @@ NAMES: Final = _by_guess(
         "my_job.status(id)": "get_status status get_job",
         "my_job.cancel(id)": "revoke cancel cancel_job",
         "current_job()": "current_task get_current_job",
+        "JobStatus": "EventStatus",
+        "JobCancelled": "EventCancelled",
         "a @flow, whose run.step(…) calls each function": "chain group chord pipeline",
         "@job, which needs no application object, and configure(broker=…)": "Postroom Celery Huey App Broker",
         "from postroom.errors import JobFailed": "JobFailed",
@@ -98,7 +100,7 @@ COMMANDS: Final = _by_guess(
         "postroom purge_queue": "purge empty flush",
         "postroom publish": "call enqueue defer send",
         "postroom cancel": "revoke",
-        "postroom job": "result",
+        "postroom job": "result event",
         "postroom dead requeue": "requeue",
         "postroom pause": "suspend",
     }

@@ -38,7 +38,7 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     Args:
         queue: A ``Queue``, its name, a job or a flow.
         event_id: The id that the publish has returned.
-        running: Also cancels a running event: ``EventCancelled`` is raised in its handler, and it is not retried.
+        running: Also cancels a running event: ``JobCancelled`` is raised in its handler, and it is not retried.
         connection: The transaction to join, as for ``queue_json_publish``.
 
     Returns:

@@ -27,7 +27,6 @@ from postroom.extend import (
     relayed_sources,
     role_of,
 )
-from postroom.extensions.former_names import given_twice
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .functions import as_json
@@ -59,7 +58,6 @@ def notify_flow(
     value: Any = None,
     *,
     notification_id: str | None = None,
-    event_id: str | None = None,
     outbox: bool = True,
     using: str | None = None,
     connection: Any = None,
@@ -77,13 +75,12 @@ def notify_flow(
         value: Any value that can be JSON.
         notification_id: Of several notifications with the same name and id, the flow gets only the first. After
             ``Run.restart``, it remembers the 100 newest of those that it has taken.
-        event_id: Another name for ``notification_id``.
 
     Raises:
         UnknownQueue: The queue has no flow.
     """
     refuse_async("notify_flow", "anotify_flow", connection)
-    event = _notification(queue, flow_id, name, value, notification_id, event_id)
+    event = _notification(queue, flow_id, name, value, notification_id)
     queue_json_publish(_signals_of(queue), event, outbox=outbox, using=using, connection=connection)
 
 
@@ -95,26 +92,21 @@ async def anotify_flow(
     value: Any = None,
     *,
     notification_id: str | None = None,
-    event_id: str | None = None,
     outbox: bool = True,
     connection: Any = None,
 ) -> None:
     """Notifies a flow like ``notify_flow``, with the connections of ``aqueue_json_publish``."""
-    event = _notification(queue, flow_id, name, value, notification_id, event_id)
+    event = _notification(queue, flow_id, name, value, notification_id)
     await aqueue_json_publish(_signals_of(queue), event, outbox=outbox, connection=connection)
 
 
 def _notification(
-    queue: QueueLike, flow_id: str, name: str, value: Any, notification_id: str | None, event_id: str | None
+    queue: QueueLike, flow_id: str, name: str, value: Any, notification_id: str | None
 ) -> FlowNotification:
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
         raise WrongPayload(f"the id of a flow is the text that enqueue has returned, and this is {flow_id!r:.80}")
     check_id(find_queue(queue).name, flow_id)
-    if notification_id is None:
-        notification_id = event_id
-    elif event_id is not None:
-        raise given_twice("notify_flow", "notification_id")
     if notification_id is not None:
         check_id(find_queue(queue).name, notification_id)
     check_name(name)

@@ -12,7 +12,6 @@ from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import PublishOptions, Route, asend, in_callers_transaction, refuse_async, send
 from postroom.extensions.calls.definition import JobDefinition
-from postroom.extensions.former_names import given_twice
 
 from .observer import Observer
 
@@ -23,7 +22,7 @@ _OBSERVER_METHODS: Final = ("status", "astatus", "cancel", "acancel", "output", 
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """The fields of ``PublishOptions``, and ``job_id`` for its ``event_id``, for type checkers."""
+    """The fields of ``PublishOptions``, with ``job_id`` for its ``event_id``, for type checkers."""
 
     delay: float | timedelta
     at: datetime | None
@@ -33,7 +32,6 @@ class EnqueueOptions(TypedDict, total=False):
     timeout: float | timedelta | None
     hard_timeout: float | timedelta | None
     job_id: str | None
-    event_id: str | None
     replace: bool
     name: str | None
     headers: Mapping[str, Header] | None
@@ -123,7 +121,6 @@ class Enqueuer(Generic[P]):
             job_id: 1 to 128 printable characters, by default a new ULID. Pass your own to enqueue the same job again
                 after PublishUnknown. On a shared queue, ``@`` and the job's name are appended, and count towards the
                 length. The id is an idempotency key for flows and with ``once=True``; other jobs run duplicates too.
-            event_id: The name of ``job_id`` in Zulip's API. Give only one of the two.
             replace: Reschedules the job with this ``job_id``: the new job takes its place unless it has started, and
                 runs even if that id has succeeded with ``once=True``. Not for a flow.
             name: The kind of job, which logs, commands, the dashboard and metrics show. Use a few fixed names of up
@@ -137,8 +134,6 @@ class Enqueuer(Generic[P]):
         check_names(f"job {self._name!r}: with_options", options, EnqueueOptions.__annotations__, PostroomError)
         changes: dict[str, Any] = dict(options)
         if "job_id" in changes:
-            if "event_id" in changes:
-                raise given_twice(f"job {self._name!r}: with_options", "job_id")
             changes["event_id"] = changes.pop("job_id")
         return Enqueuer(self._definition, structs.replace(self._options, **changes))
 

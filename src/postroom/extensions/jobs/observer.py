@@ -6,10 +6,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.extend import Route, acancel_event, cancel_event, joins_at_call, refuse_async
-from postroom.extensions.former_names import accepts_event_id
 
 if TYPE_CHECKING:
-    from postroom.extensions.event_status import EventStatus
+    from postroom.extensions.event_status import JobStatus
     from postroom.extensions.output_reader import Output
 
 T = TypeVar("T")
@@ -20,58 +19,31 @@ RESULT_TIMEOUT: Final = 30.0
 
 
 class ObserverMethods(Protocol[R_co]):
-    """The methods of ``Observer`` on a function that returns ``R_co``. Each also takes its id as ``event_id``."""
+    """The methods of ``Observer`` on a function that returns ``R_co``."""
 
-    @overload
-    def status(self, job_id: str) -> "EventStatus": ...
-    @overload
-    def status(self, *, event_id: str) -> "EventStatus": ...
+    def status(self, job_id: str) -> "JobStatus": ...
 
-    @overload
-    async def astatus(self, job_id: str) -> "EventStatus": ...
-    @overload
-    async def astatus(self, *, event_id: str) -> "EventStatus": ...
+    async def astatus(self, job_id: str) -> "JobStatus": ...
 
-    @overload
     def cancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
-    @overload
-    def cancel(self, *, event_id: str, running: bool = False, connection: Any = None) -> bool | None: ...
 
-    @overload
     async def acancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
-    @overload
-    async def acancel(self, *, event_id: str, running: bool = False, connection: Any = None) -> bool | None: ...
 
-    @overload
     def output(self, job_id: str, after: str | None = None) -> "Output": ...
-    @overload
-    def output(self, *, event_id: str, after: str | None = None) -> "Output": ...
 
     @overload
     def result(
         self: "ObserverMethods[Coroutine[Any, Any, T]]", job_id: str, timeout: float | timedelta = ...
-    ) -> T: ...
-    @overload
-    def result(
-        self: "ObserverMethods[Coroutine[Any, Any, T]]", *, event_id: str, timeout: float | timedelta = ...
     ) -> T: ...
     @overload
     def result(self, job_id: str, timeout: float | timedelta = ...) -> R_co: ...
-    @overload
-    def result(self, *, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
 
     @overload
     async def aresult(
         self: "ObserverMethods[Coroutine[Any, Any, T]]", job_id: str, timeout: float | timedelta = ...
     ) -> T: ...
     @overload
-    async def aresult(
-        self: "ObserverMethods[Coroutine[Any, Any, T]]", *, event_id: str, timeout: float | timedelta = ...
-    ) -> T: ...
-    @overload
     async def aresult(self, job_id: str, timeout: float | timedelta = ...) -> R_co: ...
-    @overload
-    async def aresult(self, *, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
 
 
 class Observer:
@@ -83,8 +55,7 @@ class Observer:
         self._function = function
         self._name = function.__name__
 
-    @accepts_event_id
-    def status(self, job_id: str) -> "EventStatus":
+    def status(self, job_id: str) -> "JobStatus":
         """Returns a ``JobStatus``, which says where the job is, how far it is, and what became of it.
 
         Args:
@@ -95,14 +66,12 @@ class Observer:
         refuse_on_a_loop(f"{self._name}.status", "astatus")
         return event_status(self._route, job_id)
 
-    @accepts_event_id
-    async def astatus(self, job_id: str) -> "EventStatus":
+    async def astatus(self, job_id: str) -> "JobStatus":
         """Returns the status like ``status``, from async code."""
         from postroom.extensions.event_status import aevent_status
 
         return await aevent_status(self._route, job_id)
 
-    @accepts_event_id
     def cancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
         """Cancels the job, as ``cancel_event`` does.
 
@@ -119,12 +88,10 @@ class Observer:
         return cancel_event(self._route, job_id, running=running, connection=connection)
 
     @joins_at_call
-    @accepts_event_id
     async def acancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
         """Cancels like ``cancel``, from async code."""
         return await acancel_event(self._route, job_id, running=running, connection=connection)
 
-    @accepts_event_id
     def output(self, job_id: str, after: str | None = None) -> "Output":
         """Returns what the job passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
         loop waits for new chunks, and ends when the job has succeeded. In a test with ``postroom.testing``, it
@@ -144,7 +111,6 @@ class Observer:
 
         return Output(self._route, self._function, job_id, after)
 
-    @accepts_event_id
     def result(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits until the job has ended, also through its retries. Returns what the function has returned, as the
         type of its return annotation. In a test with ``postroom.testing``, it runs the jobs instead of waiting.
@@ -169,7 +135,6 @@ class Observer:
         return ResultWait(self._route, self._function, job_id, timeout).wait()
 
     @joins_at_call
-    @accepts_event_id
     async def aresult(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits like ``result``, but occupies no thread between its queries. Cancel it to stop waiting, which does
         not cancel the job."""

@@ -44,7 +44,7 @@ class FoundJob(Struct, frozen=True):
         id: The id that ``enqueue`` has returned.
         queue: The name of its queue.
         name: The name of its job if the queue is shared, or else the one that it was enqueued with, if any.
-        state: ``delayed``, ``ready``, ``running``, ``waiting`` or ``dead``, as in ``EventStatus``.
+        state: ``delayed``, ``ready``, ``running``, ``waiting`` or ``dead``, as in ``JobStatus``.
         arguments: Its arguments by name, or the payload of a ``Queue``, as JSON data with secrets masked. None if
             they cannot be read.
     """

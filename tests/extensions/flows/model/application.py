@@ -6,7 +6,7 @@ import time
 from datetime import UTC, datetime
 from functools import partial
 
-from postroom import EventCancelled, Queue, StepFailed, assign_queue, flow, job
+from postroom import JobCancelled, Queue, StepFailed, assign_queue, flow, job
 from postroom.core.queues import registry
 from postroom.extensions.flows.lookahead import Lookahead
 
@@ -100,7 +100,7 @@ class FlowCall:
     async def run_statement(self, node, position):
         match node:
             case Try():
-                exception_class = EventCancelled if node.cancellation else StepFailed
+                exception_class = JobCancelled if node.cancellation else StepFailed
                 try:
                     await self.run_block(node.body, position)
                 except exception_class:
@@ -133,7 +133,7 @@ class FlowCall:
             self.journal.observe(position, FAILED)
             self.failures.append(position)
             raise
-        except EventCancelled:
+        except JobCancelled:
             self.journal.observe(position, CANCELLED)
             raise
         self.journal.observe(position, outcome)

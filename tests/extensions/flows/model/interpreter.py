@@ -35,7 +35,7 @@ class Refused(Ending):
 
 
 class Cancellation(Ending):
-    """The flow gets EventCancelled."""
+    """The flow gets JobCancelled."""
 
 
 class Dropped(Ending):
@@ -194,8 +194,8 @@ class Call:
             raise
 
     def cancel(self, node, position):
-        assert self.may_be_cancelled, f"{position} raises EventCancelled, but nobody has cancelled the flow"
-        assert not self.cancelled, f"{position} raises EventCancelled a second time"
+        assert self.may_be_cancelled, f"{position} raises JobCancelled, but nobody has cancelled the flow"
+        assert not self.cancelled, f"{position} raises JobCancelled a second time"
         self.cancelled = True
         if isinstance(node, Parallel):
             self.interpreter.visited.update(_item_positions(position, node.behaviours))

@@ -74,7 +74,7 @@ class Wait(Node):
 
 
 class Try(Node):
-    """Runs ``handler`` if ``body`` raises StepFailed, or with ``cancellation`` if it raises EventCancelled."""
+    """Runs ``handler`` if ``body`` raises StepFailed, or with ``cancellation`` if it raises JobCancelled."""
 
     body: tuple[Node, ...]
     handler: tuple[Node, ...] = ()

@@ -478,7 +478,7 @@ class World:
         self.notification_count += 1
         value = f"note {self.notification_count}"
         self.journal.log(f"notifies {flow.id} of {incident.name}: {value}")
-        options = {} if incident.event_id is None else {"event_id": incident.event_id}
+        options = {} if incident.event_id is None else {"notification_id": incident.event_id}
         notify_flow(flow.queue, flow.id, incident.name, value, **options)
         if incident.event_id is None or (incident.name, incident.event_id) not in flow.event_ids:
             flow.notifications[incident.name].append((value, time.time()))

@@ -20,7 +20,7 @@ from django.test import AsyncClient, Client
 from playwright.sync_api import sync_playwright
 
 import postroom.django
-from postroom import Bury, EventStatus, Progress, Queue, assign_queue, job, queue_json_publish
+from postroom import Bury, JobStatus, Progress, Queue, assign_queue, job, queue_json_publish
 from postroom.base.wire.message import new_id
 from postroom.django.event_progress import shown
 from postroom.errors import PostroomError, UnknownQueue
@@ -77,7 +77,7 @@ def test_progress_is_shown_only_to_the_user_of_the_page(db: None, postroom: Any)
 
 
 def test_a_job_on_a_shared_queue_is_found_by_its_own_key(db: None, postroom: Any) -> None:
-    yearly_report.with_options(event_id="2030").enqueue()
+    yearly_report.with_options(job_id="2030").enqueue()
     postroom.drain()
     assert Client().get(address(Client(), "2030", "yearly_report")).json()["state"] == "done"
 
@@ -103,7 +103,7 @@ def test_an_old_event_that_is_unknown_has_ended(db: None, monkeypatch: pytest.Mo
 
 def test_a_running_job_shows_its_escaped_progress(settings: Any) -> None:
     settings.LANGUAGE_CODE = "de"
-    html = shown("exports", "7", EventStatus("running", progress=Progress(1, 4, "<b>ada")))
+    html = shown("exports", "7", JobStatus("running", progress=Progress(1, 4, "<b>ada")))
     assert "1 of 4: &lt;b&gt;ada" in html
     assert '<progress value="0.250">' in html
 
