@@ -42,7 +42,7 @@ def run(short: bool = False, broker: str = "sqlite", database: str = "sqlite") -
         published = _publish(here, chance, made)
 
         def consumer() -> "subprocess.Popen[bytes]":
-            return here.start("-m", "postroom", "process_queue", "--all", "--app", "django", **environment)
+            return here.start("-m", "postroom", "worker", "--all", "--app", "django", **environment)
 
         consumers = [consumer() for _ in range(CONSUMERS)]
         killed = _kill(here, its, chance, consumers, consumer, len(made) // (kills + 2), kills)

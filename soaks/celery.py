@@ -44,7 +44,7 @@ def _run_suite(result: Result, *, short: bool) -> None:
     with scene("postgresql") as here:
         source = _download(here)
         environment = {"PYTHONPATH": f"{PRODUCT}:{ROOT}:{source}", "POSTROOM_CELERY": f"{SUITE}.app:app"}
-        command = "-m", "postroom", "process_queue", "--all", "--processes", "2"
+        command = "-m", "postroom", "worker", "--all", "--processes", "2"
         consumers = [here.start(*command, **environment) for _ in range(2)]
         if not until(lambda: all(executors_of(each.pid) for each in consumers), TIMEOUT):
             raise RuntimeError(here.log()[-4000:])

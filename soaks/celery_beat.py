@@ -15,9 +15,9 @@ APP = "soaks.apps.celery_beat"
 ENTRIES = ("one-second", "three-seconds")
 POOLS = {
     "prefork": ("prefork", "worker -c 2", 2),
-    "solo": ("solo", "process_queue --all", 1),
+    "solo": ("solo", "worker --all", 1),
     "threads": ("threads", "worker -c 2", 2),
-    "flags": ("prefork", "process_queue --all --processes 2 --threads 2", 4),
+    "flags": ("prefork", "worker --all --processes 2 --threads 2", 4),
 }
 """Celery's ``worker_pool``, Postroom's command, and how many tasks fill the pool."""
 SECONDS = 15.0

@@ -30,7 +30,7 @@ def _soak(here: Scene, seconds: int, kills: int, result: Result) -> None:
         raise RuntimeError(f"migrate failed:\n{here.log()[-3000:]}")
 
     def consumer() -> "subprocess.Popen[bytes]":
-        return here.start("-m", "postroom", "process_queue", "--all", "--app", "django", **site)
+        return here.start("-m", "postroom", "worker", "--all", "--app", "django", **site)
 
     flood = ("-m", "soaks.apps.failing_site", str(seconds), str(KINDS))
     sites = [here.start(*flood, **site) for _ in range(PROCESSES)]

@@ -30,7 +30,7 @@ PLACEMENTS = {
     "shared_threads": ("--processes", "2", "--threads", str(THREADS)),
     "shared_processes": ("--processes", "3"),
 }
-"""The options of ``process_queue`` with which the soak runs, one after the other."""
+"""The options of ``worker`` with which the soak runs, one after the other."""
 
 
 def run(broker: str, short: bool = False) -> Result:
@@ -38,7 +38,7 @@ def run(broker: str, short: bool = False) -> Result:
     once on one kind, without those that need a time limit."""
     result = Result(f"hostile-workers on {broker}")
     for name, flags in PLACEMENTS.items():
-        progress(f"{name}: process_queue --all {' '.join(flags)}")
+        progress(f"{name}: worker --all {' '.join(flags)}")
         part = Result(name)
         with scene(broker) as here:
             _soak(here, flags, short, part)

@@ -104,7 +104,7 @@ def _in_queue(here: Scene, node: RabbitNode) -> int:
 
 def _consumer(here: Scene, queue: str, url: str) -> "subprocess.Popen[bytes]":
     flags = ("--app", "soaks.apps.long", "--queue", queue)
-    return here.start("-m", "postroom", "process_queue", *flags, POSTROOM_BROKER=url)
+    return here.start("-m", "postroom", "worker", *flags, POSTROOM_BROKER=url)
 
 
 def _publish(here: Scene, queue: str, count: int, seconds: float) -> list[str]:

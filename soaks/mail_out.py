@@ -74,7 +74,7 @@ def _soak(here: Scene, server: MailServer, faults: Faults, timeout: str, result:
     run_module("soaks.apps.invitations.invite", str(len(faults.guests)))
     progress("the invitations are published")
     started = time.monotonic()
-    consumer = here.start("-m", "postroom", "process_queue", "--all", "--app", "django", **site)
+    consumer = here.start("-m", "postroom", "worker", "--all", "--app", "django", **site)
     broker = here.broker()
 
     arriving = 2 + len(faults.guests) - len(faults.refused) + faults.twice

@@ -115,7 +115,7 @@ def _soak(
     chance = random.Random(8)
 
     def consumer() -> "subprocess.Popen[bytes]":
-        return here.start("-m", "postroom", "process_queue", "--all", "--app", "django", **environment)
+        return here.start("-m", "postroom", "worker", "--all", "--app", "django", **environment)
 
     consumers = [consumer() for _ in range(CONSUMERS)]
     started = time.monotonic()

@@ -71,7 +71,7 @@ class _Soak:
             progress(f"{compared}\n{here.log()[-6000:]}")
 
     def _worker(self) -> "subprocess.Popen[bytes]":
-        return self._here.start("-m", "postroom", "process_queue", "--app", "django", "--all", **self._environment)
+        return self._here.start("-m", "postroom", "worker", "--app", "django", "--all", **self._environment)
 
     def _done(self) -> bool:
         figures = [self._here.broker().figures(queue) for queue in QUEUES]

@@ -47,8 +47,8 @@ class Chat:
         return self._start("-m", "postroom", "live", "--app", "django", "--listen", str(port))
 
     def consumer(self, *arguments: str) -> "subprocess.Popen[bytes]":
-        """Starts ``postroom process_queue`` with these arguments, which select the queues."""
-        return self._start("-m", "postroom", "process_queue", "--app", "django", *arguments)
+        """Starts ``postroom worker`` with these arguments, which select the queues."""
+        return self._start("-m", "postroom", "worker", "--app", "django", *arguments)
 
     def relay(self) -> "subprocess.Popen[bytes]":
         """Starts a relay, which publishes the jobs that killed workers have left in the outbox."""

@@ -108,8 +108,8 @@ class Scene:
         return process
 
     def consumer(self, app: str, *flags: str, **environment: str) -> subprocess.Popen[bytes]:
-        """Starts ``postroom process_queue`` for all queues of the module ``app``."""
-        return self.start("-m", "postroom", "process_queue", "--app", app, "--all", *flags, **environment)
+        """Starts ``postroom worker`` for all queues of the module ``app``."""
+        return self.start("-m", "postroom", "worker", "--app", app, "--all", *flags, **environment)
 
     def stop(self, consumers: "list[subprocess.Popen[bytes]]") -> list[int]:
         """Waits until the consumers have started executors, sends them SIGTERM, and returns their exit statuses."""

@@ -183,6 +183,22 @@ def test_a_batch_that_a_shutdown_interrupts_is_not_buried(simulated):
     assert (figures.ready, figures.dead) == (3, 0)
 
 
+@pytest.mark.medium
+@under_both_commands
+@pytest.mark.parametrize("flags", [(), ("--processes", "2", "--threads", "3")], ids=["adaptive", "fixed"])
+def test_a_handler_gets_one_event_at_a_time_in_order(simulated, flags):
+    names = {queue: [f"{queue} {number}" for number in range(40)] for queue in ("function", "processor")}
+    for queue in names:
+        simulated.publish(queue, *({"do": "wait", "seconds": 0.5, "n": name} for name in names[queue]))
+    simulated.consumer("--all", *flags, app="tests.apps.zulip_processors")
+    simulated.until(lambda: len(simulated.ns()) == 80)
+    for queue in names:
+        begun = [effect for effect in simulated.effects("begin") if effect["n"] in names[queue]]
+        ended = [effect for effect in simulated.effects("end") if effect["n"] in names[queue]]
+        assert [effect["n"] for effect in begun] == names[queue]
+        assert all(end["at"] <= begin["at"] for end, begin in zip(ended, begun[1:], strict=False))
+
+
 def test_the_type_variable_stands_for_any_processor():
     assert ConcreteQueueWorker.__bound__ is QueueProcessingWorker
 

@@ -51,7 +51,7 @@ def _sites(project: Project, stack: ExitStack, peers: list[str], processes: int,
     names = [f"queue{number}" for number in range(queues)]
     which, settings = (f"-Q {','.join(names)}", {"QUEUES": names}) if names else ("-Q celery", {})
     contenders = {
-        "postroom": Contender("celery", f"django process_queue {which} -c {processes}", ON_POSTROOM | settings),
+        "postroom": Contender("celery", f"django postroom worker {which} -c {processes}", ON_POSTROOM | settings),
         "celery": Contender("celery", f"{jobs.CELERY} {which} -c {processes}", settings),
         "potatoq": Contender("potatoq", f"django potatoq worker -c {processes}", jobs.PEERS["potatoq"].settings),
     }

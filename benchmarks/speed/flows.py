@@ -119,7 +119,7 @@ class FlowBench(Bench):
         returns, until the flow compensates, and with a rate until a job that waited behind the items runs."""
         self._forget()
         queues = "--queue", "cancelled", "--queue", "paced"
-        consumer = self.here.start("-m", "postroom", "process_queue", "--app", "benchmarks.apps.flows", *queues)
+        consumer = self.here.start("-m", "postroom", "worker", "--app", "benchmarks.apps.flows", *queues)
         items = self.events(CANCELLED)
         flow_id = cancelled.enqueue(items, has_rate=has_rate)
         if not until(lambda: self.here.effects("began") and cancelled.status(flow_id).state == "waiting", LONGEST):
@@ -177,7 +177,7 @@ class FlowBench(Bench):
     def _consumer(self, queue: str) -> "subprocess.Popen[bytes]":
         """Consumes only one flow, so that the executors of the others do not start during the measurement."""
         self._forget()
-        return self.here.start("-m", "postroom", "process_queue", "--app", "benchmarks.apps.flows", "--queue", queue)
+        return self.here.start("-m", "postroom", "worker", "--app", "benchmarks.apps.flows", "--queue", queue)
 
     def _forget(self) -> None:
         for file in ("began", "ended"):

@@ -27,7 +27,7 @@ def measure(result: Result, project: Project, stack: ExitStack, peers: list[str]
     """Runs the installed peers of this row, unless ``peers`` is empty."""
     present = {name: worker for name, (package, worker) in PEERS.items() if peers and project.has(package)}
     result.note(async_peers_missing=sorted({*PEERS} - {*present}))
-    workers = {"loop": "", "postroom": f"postroom process_queue --all --app {APP}", **present}
+    workers = {"loop": "", "postroom": f"postroom worker --all --app {APP}", **present}
     for concurrency in (1, 5):
         with ExitStack() as running:
             found = _rates(project, running, workers, concurrency, short)

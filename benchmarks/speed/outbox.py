@@ -64,7 +64,7 @@ class Place(Struct):
         queue_json_publish_many(queue, [visit(number) for number in range(events)])
         before = len(self.here.effects(file))
         consumer = self.here.start(
-            *("-m", "postroom", "process_queue", "--app", "django", "--queue", queue.name),
+            *("-m", "postroom", "worker", "--app", "django", "--queue", queue.name),
             DRAIN_EVENTS=str(events),
             **self.environment,
         )

@@ -122,7 +122,7 @@ def _worker(here: Scene, size: int, queue: str) -> float:
     events = DRAIN // size
     queue_json_publish_many(queue, [visit(number) for number in range(events)])
     consumer = here.start(
-        *("-m", "postroom", "process_queue", "--app", "benchmarks.apps.drain", "--queue", queue),
+        *("-m", "postroom", "worker", "--app", "benchmarks.apps.drain", "--queue", queue),
         DRAIN_EVENTS=str(events),
     )
     return _rate(here, queue, consumer.terminate)

@@ -20,7 +20,6 @@ from postroom.errors import DeclarationError, JobFailed, PostroomError
 
 configure(
     app="app",
-    worker=True,
     # A real application has no default here, and gets its key from POSTROOM_ENCRYPTION_KEYS.
     encryption_keys="RXhhbXBsZS1rZXktLS1ub3QtZm9yLXByb2R1Y3Rpb24=",
     programs={"web": [sys.executable, "-m", "uvicorn", "app:app", "--port", os.environ.get("PORT", "8000")]},

@@ -162,8 +162,6 @@ class Stage(contextlib.ExitStack):
         command = ["worker"]
         if self._plan.api == "process_queue":
             command = ["process_queue", "--all"]
-            if self._plan.slots > 1:
-                command += ["--processes", "1", "--threads", str(self._plan.slots)]
         environment = {**self._environment, "POSTROOM_BROKER": self._url_of_workers}
         ports = free_ports(count)
         for port in ports:

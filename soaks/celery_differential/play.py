@@ -60,7 +60,7 @@ def on_celery(plan: Plan, servers: Servers, logs: Path) -> list[journal.Fact]:
 
 
 def on_postroom(plan: Plan, broker: str, servers: Servers, logs: Path) -> list[journal.Fact]:
-    worker = "postroom", "process_queue", "-Q", "celery,chords"
+    worker = "postroom", "worker", "-Q", "celery,chords"
     with contextlib.ExitStack() as ending:
         settings = {"TASKS_BROKER": "postroom://", "POSTROOM_CELERY": f"{APP}:app"}
         settings.update(_backend(plan, servers, ending, logs))

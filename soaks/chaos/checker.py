@@ -363,12 +363,12 @@ def rate(round: Round) -> Findings:
 
 def concurrency(round: Round) -> Findings:
     """A consumer runs no more events of a queue at a time than ``concurrency`` and ``processes`` allow. A queue that
-    declares neither runs one at a time, except in a shared pool, and except a job under ``postroom worker``.
+    declares neither runs one at a time, except in a shared pool, and except a job.
     Celery's queues share a pool of their own."""
     for workload in round.plan.workloads:
         runs = _runs_of(event for event in round.events if event.workload is workload)
         for node in round.plan.consumers:
-            if workload.is_job and not workload.declared and node in round.plan.workers:
+            if workload.is_job and not workload.declared:
                 continue
             if workload.declared or node not in round.plan.pools or round.plan.is_apart(workload):
                 total = CELERY_PROCESSES if workload.is_task else workload.declared or 1

@@ -54,8 +54,8 @@ class Plan(Struct):
     through PgBouncer. Half of the rounds have ``flows`` beside their workloads. Some consumers have shared ``pools``,
     and the ``unforked`` ones import the application in each executor. Some rounds have a schedule, which is due
     ``every`` so many seconds, and some an entry of Celery's ``beat`` schedule. ``options`` are further flags of
-    consumers, and the ``workers`` among them run ``postroom worker``. With ``on_buried``, the application has such a
-    hook, which takes so many seconds. A round with ``streams`` runs ``app/streams.py`` too.
+    consumers. With ``on_buried``, the application has such a hook, which takes so many seconds. A round with
+    ``streams`` runs ``app/streams.py`` too.
 
     ``pause`` is the seconds between a publisher's first steps. It grows, so that a long outage does not leave a
     backlog of minutes. ``margin`` is the seconds within which an undisturbed process has told the broker what it did,
@@ -73,7 +73,6 @@ class Plan(Struct):
     flows: FlowLoad | None = None
     pools: dict[str, Pool] = {}
     unforked: list[str] = []
-    workers: list[str] = []
     framework: str = "django"
     every: float | None = None
     beat: float | None = None
@@ -108,10 +107,7 @@ class Plan(Struct):
         flags = self.flags(consumer)
         if "--grace" in flags:
             return float(flags[flags.index("--grace") + 1])
-        return 25.0 if consumer in self.workers else 8.0
-
-    def command(self, consumer: str) -> list[str]:
-        return ["worker"] if consumer in self.workers else ["process_queue", "--all"]
+        return 25.0
 
     def flags(self, consumer: str) -> list[str]:
         """Returns the options that were drawn for this consumer."""
@@ -172,7 +168,7 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
     if (of_tasks := Random(f"{seed} tasks 5")).random() < 0.3:
         plan.workloads += tasks(of_tasks)
     plan.streams = broker != SIMULATED and Random(f"{seed} streams 10").random() < 0.4
-    plan.workers = [node for node in plan.consumers if Random(f"{seed} worker {node}").random() < 0.4]
+
     # A generator of its own, so that the rest of a plan is the same with each framework.
     plan.framework = framework or Random(f"{seed} framework 50").choice(("django", *FRAMEWORKS))
     if (plan.framework, plan.database) == ("async-sqlalchemy", "mariadb"):  # no async driver is installed

@@ -170,7 +170,7 @@ class Stage(ExitStack):
         app = "django" if self.plan.framework == "django" else f"{APP}.workers"
         arguments = {
             "publisher": (f"{APP}.publisher",),
-            "consumer": ("postroom", *self.plan.command(node), "--verbose", "--app", app),
+            "consumer": ("postroom", "worker", "--verbose", "--app", app),
             "relay": ("postroom", "relay", "--app", app),
         }[node.partition("-")[0]]
         arguments += tuple(self.plan.flags(node))

@@ -7,6 +7,8 @@ from itertools import pairwise
 
 from msgspec import Struct, field
 
+from postroom.base.settings import DEFAULT_GRACE
+
 from .plan import PERIOD, Command
 
 MAX_IDLE = 8
@@ -91,10 +93,8 @@ def free_slots(day: Day) -> Iterator[str]:
 
 def _has_room(command: Command, queue: str, running: Counter[str]) -> bool:
     threads = running.total() - running["fetch"]
-    if command.is_worker:
-        return running[queue] < SURE_SLOTS.get(queue, 1) and (queue == "fetch" or threads < WORKER_THREADS)
     if not command.threads:
-        return not running[queue]
+        return running[queue] < SURE_SLOTS.get(queue, 1) and (queue == "fetch" or threads < WORKER_THREADS)
     capacity = command.processes * command.threads
     if queue == "fetch":
         return running[queue] < capacity
@@ -118,7 +118,7 @@ def run_once(day: Day) -> Iterator[str]:
 
 def _is_cut_off(day: Day, run: Run) -> bool:
     consumer = day.consumers[run.node]
-    return run.outcome in ("interrupted", "killed") and run.ended >= consumer.stopped + consumer.command.grace
+    return run.outcome in ("interrupted", "killed") and run.ended >= consumer.stopped + DEFAULT_GRACE
 
 
 def cleanup(day: Day) -> Iterator[str]:
@@ -138,8 +138,8 @@ def overlap(day: Day) -> Iterator[str]:
     """A periodic job never runs beside itself, and does not stop running."""
     runs = [run for run in day.runs if run.queue == "sweep"]
     yield from (f"{later} began beside {run}" for run, later in pairwise(runs) if later.began < run.ended)
-    has_worker = any(consumer.command.is_worker for consumer in day.consumers.values())
-    for run, later in pairwise(runs if has_worker else []):
+    sizes_itself = any(not consumer.command.threads for consumer in day.consumers.values())
+    for run, later in pairwise(runs if sizes_itself else []):
         if later.began > run.ended + PERIOD + MAX_IDLE:
             yield f"nothing ran between {run} and {later}"
 

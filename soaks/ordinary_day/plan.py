@@ -21,18 +21,13 @@ class Call(Struct):
 class Command(Struct):
     """How a consumer is started. A size of 0 means that no flag gives one."""
 
-    is_worker: bool
     processes: int = 0
     threads: int = 0
 
     @property
     def words(self) -> list[str]:
         size = ["--processes", str(self.processes), "--threads", str(self.threads)] if self.threads else []
-        return [*(["worker"] if self.is_worker else ["process_queue", "--all"]), *size]
-
-    @property
-    def grace(self) -> float:
-        return 25.0 if self.is_worker else 8.0
+        return ["worker", *size]
 
 
 class Plan(Struct):
@@ -44,13 +39,7 @@ class Plan(Struct):
     deploys: list[float]
 
 
-COMMANDS = (
-    Command(is_worker=True),
-    Command(is_worker=True),
-    Command(is_worker=False),
-    Command(is_worker=False, processes=1, threads=3),
-    Command(is_worker=False, processes=2, threads=2),
-)
+COMMANDS = (Command(), Command(), Command(), Command(processes=1, threads=3), Command(processes=2, threads=2))
 
 
 def draw(seed: int, short: bool) -> Plan:

@@ -8,6 +8,7 @@ from collections import Counter
 from functools import partial
 
 from postroom import queue_json_publish
+from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.wire.states import EventState
 from postroom.brokers.rabbitmq import topology
 from soaks.seeds import Seeds
@@ -79,7 +80,7 @@ class Fleet:
         consumer.stopped = time.monotonic()
         process = self._processes.pop(node)
         process.signal(signal.SIGTERM)
-        status = process.wait(consumer.command.grace + 5)  # as long as generated files allow
+        status = process.wait(DEFAULT_GRACE + 5)  # as long as generated files allow
         assert status == 0, f"{node} had the status {status} after SIGTERM"
 
     def deploy(self, times: list[float]) -> None:

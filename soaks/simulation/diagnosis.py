@@ -38,7 +38,7 @@ def _violations(chance: Random, repaired: Path, machine: Machine) -> Iterator[st
 
     def start() -> Process:
         flags = "--all", "--app", APP, "--grace", "0.5", "--processes", "1", "--threads", threads
-        return machine.start("consumer", "postroom", "process_queue", *flags, BROKEN_RELEASE=str(broken_release))
+        return machine.start("consumer", "postroom", "worker", *flags, BROKEN_RELEASE=str(broken_release))
 
     def states() -> list[str]:
         listed = list_queues_in_broker(machine.broker, [queue], starting=[queue])

@@ -7,13 +7,13 @@ from pathlib import Path
 from postroom import Queue, Worker, assign_queue
 
 
-@assign_queue(Queue("fails", str, backoff=3600))
+@assign_queue(Queue("fails", str, backoff=3600), concurrency=3)
 def fail(repaired: str) -> None:
     if not Path(repaired).exists():
         raise ConnectionError("the server is down")
 
 
-@assign_queue(Queue("hangs", str))
+@assign_queue(Queue("hangs", str), concurrency=3)
 def hang(repaired: str) -> None:
     while not Path(repaired).exists():
         time.sleep(1)

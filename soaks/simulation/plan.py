@@ -59,7 +59,7 @@ def _vary(workload: Workload, chance: Random) -> None:
     workload.max_crashes = chance.choice((1, 2, 3))
     workload.backoff = chance.choice((0.3, 0.3, 2.0))
     workload.has_retry_rule = chance.random() < 0.2
-    workload.timeout = chance.choice((30.0, 30.0, 600.0))  # a queue with long events gets executors of its own
+    workload.timeout = chance.choice((30.0, 30.0, 600.0))
     workload.dedicated = chance.random() < 0.15
     workload.recycle_memory = chance.choice((None, None, None, None, 55_000_000))
     if workload.batch_size:

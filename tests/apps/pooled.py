@@ -4,8 +4,9 @@ import asyncio
 import signal
 import sqlite3
 import threading
+from typing import Any
 
-from postroom import BatchWorker, Queue, Worker, assign_queue
+from postroom import BatchWorker, Queue, Worker, assign_queue, job
 
 from .acts import ACTS, Act, act, folder, note
 
@@ -16,13 +17,21 @@ def queue(name: str) -> Queue[Act]:
     return Queue(name, Act, backoff=0.02, max_attempts=1, max_crashes=1)
 
 
-assign_queue(queue("first"))(act)
-assign_queue(queue("second"))(act)
+def declare_job(name: str, **options: Any) -> None:
+    """Declares a job, which may use the whole pool. The handlers below get only what they declare."""
+
+    @job(name, backoff=0.02, max_attempts=1, max_crashes=1, **options)
+    def run(do: str = "ok", n: int | str | None = None, seconds: float = 0, gate: str = "gate") -> None:
+        act({"do": do, "n": n, "seconds": seconds, "gate": gate})
+
+
+declare_job("first")
+declare_job("second")
+declare_job("videos", timeout=3600)
+declare_job("hurried", timeout=0.2)
+declare_job("once_each", recycle_events=1)
 assign_queue(queue("pairs"), concurrency=2)(act)
-assign_queue(queue("videos"), timeout=3600)(act)
-assign_queue(queue("hurried"), timeout=0.2)(act)
 assign_queue(queue("apart"), dedicated=True)(act)
-assign_queue(queue("once_each"), recycle_events=1)(act)
 assign_queue(queue("thrice_each"), recycle_events=3, concurrency=2)(act)
 
 

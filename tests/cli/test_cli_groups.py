@@ -54,10 +54,9 @@ def test_a_group_is_listed_paused_and_resumed(shop):
     [
         ("pause gpuu", "did you mean 'gpu'"),
         ("peek gpu", "'gpu' is a group"),
-        ("deploy systemd --group gpu", "add --worker"),
-        ("deploy cron --worker --group gpu", "not for cron"),
-        ("deploy systemd --worker --group gpuu", "did you mean 'gpu'"),
-        ("deploy systemd --worker --exclude gpuu", "did you mean 'gpu'"),
+        ("deploy cron --group gpu", "not for cron"),
+        ("deploy systemd --group gpuu", "did you mean 'gpu'"),
+        ("deploy systemd --exclude gpuu", "did you mean 'gpu'"),
     ],
 )
 def test_a_mistake_is_explained(shop, command, message):
@@ -69,8 +68,8 @@ def test_a_mistake_is_explained(shop, command, message):
 @pytest.mark.slow
 @pytest.mark.parametrize(("flag", "expected"), [("--group", "render"), ("--exclude", "mail")])
 def test_a_printed_service_runs_only_its_jobs(shop, flag, expected):
-    (command,) = re.findall(r"^command=(.*)", shop.ok("deploy", "supervisor", "--worker", flag, "gpu"), re.MULTILINE)
-    units = shop.ok("deploy", "systemd", "--worker", flag, "gpu")
+    (command,) = re.findall(r"^command=(.*)", shop.ok("deploy", "supervisor", flag, "gpu"), re.MULTILINE)
+    units = shop.ok("deploy", "systemd", flag, "gpu")
     assert f"ExecStart={command}\n" in units
     assert units.count("Wants=postroom") == 1
     assert ("/postroom-shop.target" in units) == (flag == "--exclude")
@@ -86,7 +85,7 @@ def test_a_printed_service_runs_only_its_jobs(shop, flag, expected):
     [("--group", ["group-gpu"], "gpu"), ("--exclude", ["shared", "metrics"], "--exclude=gpu")],
 )
 def test_kubernetes_scales_a_worker_by_its_own_queues(shop, flag, programs, word):
-    printed = shop.ok("deploy", "kubernetes", "--worker", flag, "gpu", "--broker", "postgresql://127.0.0.1:1/shop")
+    printed = shop.ok("deploy", "kubernetes", flag, "gpu", "--broker", "postgresql://127.0.0.1:1/shop")
     deployments = [each for each in yaml.safe_load_all(printed) if each["kind"] == "Deployment"]
     assert [each["metadata"]["name"].removeprefix("postroom-shop-") for each in deployments] == programs
     assert all(word in each["spec"]["template"]["spec"]["containers"][0]["command"] for each in deployments)

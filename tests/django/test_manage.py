@@ -61,7 +61,7 @@ def test_runserver_reloads_views_and_templates_and_stops_with_the_rest(tmp_path:
     urls.write_text(URLS.format(view="old view"))
     template.write_text("{{ view }}, old template")
 
-    command = (sys.executable, "manage.py", "postroom", "run", "--worker", "--reload")
+    command = (sys.executable, "manage.py", "postroom", "run", "--reload")
     with Site(tmp_path).running(*command, cwd=tmp_path):
         eventually(lambda: shows(url, "old view, old template", template))
         template.write_text("{{ view }}, new template")

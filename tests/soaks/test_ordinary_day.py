@@ -11,7 +11,7 @@ from soaks.ordinary_day.checker import MAX_IDLE, Consumer, Day, Event, Run, chec
 from soaks.ordinary_day.plan import Command
 from testbed.scene import ROOT
 
-WORKER = Command(is_worker=True)
+WORKER = Command()
 # Times are seconds since the start of the day.
 EVENT_DUE = 10.0
 END_OF_DAY = 100.0

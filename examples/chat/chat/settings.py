@@ -69,7 +69,6 @@ LIVE_PORT = int(os.environ.get("CHAT_LIVE_PORT", "8001"))
 
 POSTROOM = {
     "BROKER": f"sqlite:///{RUN_DIR / 'queues.db'}",
-    "WORKER": True,
     "PUBLISH_TIMEOUT": 2,  # seconds, because a user waits for the page
     "LIVE_AUDIENCES": "teams.live.audiences",
     "LIVE_QUEUES": "teams.live.queues",

@@ -30,7 +30,7 @@ elif PLAN.api == "flow":
 
 elif PLAN.api == "process_queue":
 
-    @assign_queue("work", timeout=300)
+    @assign_queue("work", timeout=300, concurrency=PLAN.slots)
     def work(event: dict) -> None:
         begin(event["number"])
         finish(event["number"], event["seconds"])

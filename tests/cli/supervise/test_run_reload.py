@@ -74,7 +74,7 @@ class Shop:
         pids = []
         for pid in descendants(self.running.process.pid):
             with suppress(FileNotFoundError, ProcessLookupError):  # A replaced executor may exit at any moment.
-                if b"process_queue" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                if b"\0worker\0" in Path(f"/proc/{pid}/cmdline").read_bytes():
                     pids.append(pid)
         (pid,) = pids
         return pid

@@ -109,7 +109,7 @@ def test_a_program_that_does_not_exist_is_reported(run: Callable[..., Supervisor
 def test_a_killed_consumer_is_started_again(local: Project, run: Callable[..., SupervisorProcess]) -> None:
     running = run()
     running.until(r"consuming")
-    (consumer,) = [pid for pid in descendants(running.process.pid) if b"process_queue" in _command_line(pid)]
+    (consumer,) = [pid for pid in descendants(running.process.pid) if b"\0worker\0" in _command_line(pid)]
     os.kill(consumer, signal.SIGKILL)
     running.until(r"was killed by SIGKILL")
     local.ok("publish", local.invites, '{"email": "ada@example.com", "team": 1}')
@@ -122,22 +122,6 @@ def _command_line(pid: int) -> bytes:
         return Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return b""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("flags", [(), ("--json",), ("--worker",)])
-def test_an_application_with_jobs_is_told_of_the_worker(
-    local: Project, run: Callable[..., SupervisorProcess], flags: tuple[str, ...]
-) -> None:
-    with (local.folder / "shop" / "workers.py").open("a") as file:
-        file.write("from postroom import job\n@job\ndef export() -> None: ...\n")
-    running = run(*flags)
-    running.until("consuming")
-    assert running.end() == 0
-    advice = [line for line in running.printed().splitlines() if "add --worker to run jobs side by side" in line]
-    assert len(advice) == (0 if "--worker" in flags else 1)
-    if "--json" in flags:
-        assert json.loads(advice[0])["program"] == "workers"
 
 
 @pytest.mark.slow
@@ -213,11 +197,8 @@ def test_as_the_first_process_of_a_container_it_reaps_orphans(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("setting", "flags"), [(True, []), (False, ["--max-concurrency=256"])])
-def test_the_setting_or_a_ceiling_chooses_the_worker(
-    local: Project, run: Callable[..., SupervisorProcess], setting: bool, flags: list[str]
-) -> None:
-    local.environment["POSTROOM_WORKER"] = str(setting)
+@pytest.mark.parametrize("flags", [[], ["--max-concurrency=256"]])
+def test_it_starts_the_worker(local: Project, run: Callable[..., SupervisorProcess], flags: list[str]) -> None:
     running = run(*flags)
     running.until("consuming")
     commands = [Path(f"/proc/{pid}/cmdline").read_text().split("\0") for pid in children(running.process.pid)]

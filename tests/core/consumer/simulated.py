@@ -27,7 +27,7 @@ from tests.core.consumer.stage import Stage
 under_worker = pytest.mark.parametrize("simulated", ["worker"], indirect=True)
 """Makes ``simulated.consumer`` start ``postroom worker`` and its jobs instead of ``process_queue``."""
 under_both_commands = pytest.mark.parametrize("simulated", ["worker", "process_queue"], indirect=True)
-"""Runs a test under each command, because they size and place their executors differently."""
+"""Runs a test under each command, and so with jobs and with Zulip's kind of handlers."""
 on_simulated_rabbitmq = pytest.mark.usefixtures("_simulated_rabbitmq")
 """Runs the real RabbitMQ client against a simulated server, which is ``simulated.rabbitmq``."""
 

@@ -186,7 +186,7 @@ def test_workers_and_a_relay_forward_each_job_once(stage):
 @pytest.mark.slow
 def test_run_starts_no_relay_beside_a_worker(stage):
     commit_and_die(stage, 7)
-    run = stage.start("-m", "postroom", "run", "--worker", "--app", APP)
+    run = stage.start("-m", "postroom", "run", "--app", APP)
     stage.until(lambda: stage.ns() == [7])
     assert stage.stop(run) == 0
     assert {line.split()[0] for line in stage.log(run).splitlines()} == {"workers"}

@@ -84,9 +84,9 @@ def test_the_pool_and_the_grace_period_go_to_the_consumer(local: Project, output
 
 
 def test_the_grace_period_is_enough_for_the_longest_declared_timeout(local: Project) -> None:
-    assert " worker --app=shop --grace=25 --shared" in local.ok("deploy", "systemd", "--worker")
+    assert " worker --app=shop --grace=25 --shared" in local.ok("deploy", "systemd")
     add_queue(local, "exports", ", timeout=900")
-    text = local.command("deploy", "systemd", "--worker").out
+    text = local.command("deploy", "systemd").out
     assert "--grace=900 " in text
     assert "TimeoutStopSec=905" in text
 
@@ -95,32 +95,20 @@ def test_the_grace_period_is_enough_for_the_longest_declared_timeout(local: Proj
 @pytest.mark.parametrize("decorator", ["job", "flow"])
 def test_a_declared_timeout_gets_its_grace_although_it_equals_the_default(local: Project, decorator: str) -> None:
     add_job(local, "first", decorator)
-    assert "--grace=25 " in local.ok("deploy", "systemd", "--worker")
+    assert "--grace=25 " in local.ok("deploy", "systemd")
     add_job(local, "second", decorator, "timeout=300")
-    assert "--grace=300 " in local.command("deploy", "systemd", "--worker").out
-
-
-@pytest.mark.slow
-def test_an_application_with_jobs_is_told_of_the_worker(local: Project) -> None:
-    assert local.command("deploy", "systemd").err == ""
-    add_job(local, "export", "job")
-    result = local.command("deploy", "systemd")
-    assert " process_queue " in result.out
-    assert "--worker" not in result.out
-    assert result.err.endswith("add --worker to run jobs side by side\n")
-    for words in (["systemd", "--worker"], ["systemd", "--threads", "8"], ["cron"]):
-        assert local.command("deploy", *words).err == ""
+    assert "--grace=300 " in local.command("deploy", "systemd").out
 
 
 @pytest.mark.medium
-def test_the_setting_chooses_the_worker(local: Project) -> None:
-    add_job(local, "render", "job", "group='gpu'")
+def test_the_setting_worker_has_no_effect_and_cannot_be_turned_off(local: Project) -> None:
+    command = " worker --app=shop --grace=25 --shared"
     (local.folder / "shop" / "__init__.py").write_text("import postroom\npostroom.configure(worker=True)\n")
-    assert " worker --app=shop --grace=25 gpu" in local.ok("deploy", "systemd", "--group", "gpu")
+    assert command in local.ok("deploy", "systemd", "--worker")
     passed_on(local, POSTROOM_WORKER="false")
-    assert " process_queue " in local.ok("deploy", "systemd")
-    passed_on(local, POSTROOM_WORKER="perhaps")
-    assert "worker from environment (POSTROOM_WORKER) is 'perhaps'" in local.command("deploy", "systemd").err
+    refused = local.command("deploy", "systemd")
+    assert refused.status == 1
+    assert "(POSTROOM_WORKER) is 'false', but every worker runs jobs side by side: remove this setting" in refused.err
 
 
 def test_every_worker_gets_the_max_concurrency(local: Project) -> None:
@@ -136,10 +124,10 @@ def test_the_jobs_that_hold_up_a_restart_are_named(local: Project) -> None:
     add_job(local, "mail", "job", "timeout=10, queue='low'")
     add_job(local, "export", "job", "timeout=1800, queue='low'")
     add_job(local, "trip", "flow", "timeout=None")
-    warning = local.command("deploy", "supervisor", "--worker").err
+    warning = local.command("deploy", "supervisor").err
     assert "for trip (no timeout), export (1800 s), and that worker" in warning
     assert "dedicated=True" in warning
-    local.ok("deploy", "supervisor", "--worker", "--exclude=low", "--exclude=trip")
+    local.ok("deploy", "supervisor", "--exclude=low", "--exclude=trip")
 
 
 def test_systemd_passes_a_reload_to_every_service(local: Project) -> None:
@@ -154,7 +142,7 @@ def test_the_programs_can_read_their_home_and_have_a_grace_period(local: Project
     units, programs = (local.ok("deploy", output, "--user", "shopper") for output in ("systemd", "supervisor"))
     assert set(re.findall(r"ProtectHome=(.*)", units)) == {"read-only"}
     assert 'HOME="/home/shopper"' in programs
-    assert (units + programs).count(" --grace=8 ") == (units + programs).count(" process_queue ")
+    assert (units + programs).count(" --grace=25 ") == (units + programs).count(" worker --app=") > 0
 
 
 @pytest.mark.medium

@@ -60,8 +60,8 @@ def test_every_program_is_deployed_and_no_secret_is_printed(tmp_path: Path) -> N
     assert "hunter2" not in printed
     assert str(tmp_path) not in printed
     deployments, scalers = objects(printed, "Deployment"), objects(printed, "ScaledObject")
-    (dedicated,) = set(deployments) - {f"postroom-shop-{name}" for name in ("shared", "metrics", "relay", "live")}
-    assert len(deployments) == 5
+    (dedicated,) = set(deployments) - {f"postroom-shop-{name}" for name in ("shared", "metrics", "live")}
+    assert len(deployments) == 4
     assert re.fullmatch(r"postroom-shop-queue-video-clips-v2-\w{6}", dedicated)
     assert set(objects(printed, "Service")) == {"postroom-shop-metrics", "postroom-shop-live"}
     for name, selects, target in (
@@ -99,7 +99,7 @@ def test_an_update_selects_its_own_objects_and_spares_groups_and_other_projects(
     shop = Project(tmp_path, POSTGRESQL)
     (tmp_path / "shop" / "__init__.py").write_text("from postroom import job\n@job(group='gpu')\ndef render(): ...\n")
     main, group, other = (
-        shop.ok("deploy", "kubernetes", "--worker", flag) for flag in ("--exclude=gpu", "--group=gpu", "--name=bar")
+        shop.ok("deploy", "kubernetes", flag) for flag in ("--exclude=gpu", "--group=gpu", "--name=bar")
     )
     for printed in (main, group):
         assert len(selected_by_update(printed, printed)) == len(list(yaml.safe_load_all(printed)))
@@ -217,7 +217,7 @@ def test_the_address_of_the_pods_has_both_families(monkeypatch) -> None:
 
 
 def test_a_worker_gets_limits_within_which_it_sizes_itself(tmp_path: Path) -> None:
-    printed = project(tmp_path, POSTGRESQL).ok("deploy", "kubernetes", "--worker")
+    printed = project(tmp_path, POSTGRESQL).ok("deploy", "kubernetes")
     (container,) = objects(printed, "Deployment")["postroom-shop-shared"]["spec"]["template"]["spec"]["containers"]
     assert "worker" in container["command"]
     assert container["resources"]["limits"] == {"cpu": "2", "memory": "2Gi"}

@@ -88,7 +88,7 @@ def test_every_flag_is_repeated(shop: Project, output: str, without: str) -> Non
 
 
 def test_the_password_of_a_flag_is_not_repeated(shop: Project) -> None:
-    printed = shop.ok("deploy", "kubernetes", "--worker", "--broker", POSTGRESQL.replace("app@", "app:hunter2@"))
+    printed = shop.ok("deploy", "kubernetes", "--broker", POSTGRESQL.replace("app@", "app:hunter2@"))
     assert "hunter2" not in printed
     assert ' --broker="${POSTROOM_BROKER:?}" ' in printed
 
@@ -105,7 +105,7 @@ def run_supervisorctl(supervisord: Supervisord, command: str) -> None:
 
 @pytest.mark.slow
 def test_adding_a_separate_program_stops_no_other(shop: Project, supervisor: None) -> None:
-    words = ["deploy", "supervisor", "--worker", "--separate-programs"]
+    words = ["deploy", "supervisor", "--separate-programs"]
     with Supervisord(shop.ok(*words)) as supervisord:
         shop.ok("publish", "export", "{}")
         eventually((shop.folder / "exporting").exists, supervisord.log)
@@ -128,7 +128,7 @@ def test_adding_a_separate_program_stops_no_other(shop: Project, supervisor: Non
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--separate-programs"]], ids=["group", "separate"])
 def test_a_restart_also_starts_a_program_that_has_given_up(shop: Project, supervisor: None, flags: list[str]) -> None:
-    printed = shop.ok("deploy", "supervisor", "--worker", *flags).replace("startretries=60", "startretries=0")
+    printed = shop.ok("deploy", "supervisor", *flags).replace("startretries=60", "startretries=0")
     link = shop.folder / "link"  # The first program cannot start until its working directory exists.
     with Supervisord(printed.replace(f"directory={shop.folder}", f"directory={link}", 1)) as supervisord:
         eventually(lambda: "FATAL" in supervisord.log() and len(supervisord.pids()) == 1, supervisord.log)
@@ -147,7 +147,7 @@ def commands_in_manual(row: str) -> list[str]:
 @pytest.mark.slow
 def test_the_manuals_commands_reach_a_group_under_supervisord(shop: Project, supervisor: None) -> None:
     reload, restart = commands_in_manual("supervisord, with the group `gpu`")
-    files = [shop.ok("deploy", "supervisor", "--worker", flag) for flag in ("--exclude=gpu", "--group=gpu")]
+    files = [shop.ok("deploy", "supervisor", flag) for flag in ("--exclude=gpu", "--group=gpu")]
     assert "Neither command reaches the workers of gpu" in files[0]
     with Supervisord("".join(files)) as supervisord:
         eventually(lambda: len(supervisord.pids()) == supervisord.log().count("consuming") == 3, supervisord.log)
@@ -163,7 +163,7 @@ def test_the_manuals_commands_reach_a_group_under_systemd(shop: Project, systemd
     """No systemd runs here, so the test asks ``systemd-analyze`` to which units it would pass the commands on."""
     (target,) = {command.split()[-1] for command in commands_in_manual("systemd")}
     for flag in ("--exclude=gpu", "--group=gpu"):
-        printed = shop.ok("deploy", "systemd", "--worker", flag).replace("/etc/systemd/system", str(tmp_path))
+        printed = shop.ok("deploy", "systemd", flag).replace("/etc/systemd/system", str(tmp_path))
         subprocess.run(["awk", "/^# file: /{file=$3} file{print > file}"], input=printed, text=True, check=True)
     # This makes a start bring back the worker that a stop has ended.
     assert f"WantedBy=multi-user.target {target}\n" in (tmp_path / "postroom-shop-gpu.target").read_text()

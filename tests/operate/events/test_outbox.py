@@ -1,6 +1,5 @@
 """Tests how an outbox appears in ``check``, ``queues`` and ``doctor``, and the commands that run a relay."""
 
-import os
 import re
 import socket
 import sqlite3
@@ -175,7 +174,7 @@ def test_a_search_that_finds_nothing_mentions_the_outbox(shop: Shop) -> None:
 
 
 @pytest.mark.medium
-def test_postroom_run_starts_a_relay(shop: Shop) -> None:
+def test_the_worker_of_postroom_run_forwards_the_outbox(shop: Shop) -> None:
     shop.commit(shop.invites, [45])
     process = shop.start("run")
     try:
@@ -185,21 +184,28 @@ def test_postroom_run_starts_a_relay(shop: Shop) -> None:
         out, err = process.communicate(timeout=TIMEOUT)
     finally:
         process.kill()
-    assert re.search(r"^relay   \| .*relaying the outbox of shop:connect$", out, re.MULTILINE), out + err
-    assert re.search(rf"^workers \| {shop.invites} \S+ succeeded in ", out, re.MULTILINE)
+    assert re.search(rf"^workers \| {shop.invites} \S+ succeeded in ", out, re.MULTILINE), out + err
     assert sees(shop).status == 1, "it has ended with the others"
 
 
 @pytest.mark.medium
-def test_the_files_for_production_have_a_relay(shop: Shop) -> None:
-    supervisor = shop.ok("deploy", "supervisor")
-    assert "programs=postroom-shop-relay,postroom-shop-shared\n" in supervisor
-    assert re.search(r"\[program:postroom-shop-relay\]\ncommand=.* -m postroom relay --app=shop\n", supervisor)
-    systemd = shop.ok("deploy", "systemd")
-    assert "Wants=postroom-shop-relay.service\n" in systemd
-    assert re.search(r"\nExecStart=.* -m postroom relay --app=shop\nUser=", systemd)
-    with_worker = shop.ok("deploy", "supervisor", "--worker")
-    assert "relay" not in with_worker
+def test_postroom_run_starts_a_relay_for_an_application_without_jobs(shop: Shop) -> None:
+    (shop.folder / "shop" / "workers.py").unlink()
+    with (shop.folder / "shop" / "__init__.py").open("a") as file:
+        file.write("\nimport postroom\npostroom.configure(programs={'web': 'sleep 600'})\n")
+    process = shop.start("run")
+    try:
+        eventually(lambda: sees(shop).status == 0, process)
+        process.terminate()
+        out, err = process.communicate(timeout=TIMEOUT)
+    finally:
+        process.kill()
+    assert re.search(r"^relay +\| .*relaying the outbox of shop:connect$", out, re.MULTILINE), out + err
+
+
+@pytest.mark.medium
+def test_the_files_for_production_check_the_outbox(shop: Shop) -> None:
+    assert "relay" not in shop.ok("deploy", "supervisor")
     assert " --cron /var/lib/postroom-shop/outbox " in shop.ok("deploy", "cron")
     assert "check_command               postroom-shop-outbox\n" in shop.ok("deploy", "nagios")
     shop.environment["POSTROOM_OUTBOX"] = "shop:connect"
@@ -253,26 +259,6 @@ def test_a_relay_stops_without_waiting_for_a_hanging_publish(shop: Shop) -> None
     assert sees(shop, shop.invites).out.count(f"'{shop.invites} depth'=1") == 1
 
 
-def test_systemd_accepts_the_relay(shop: Shop, systemd: None, tmp_path: Path) -> None:
-    printed = shop.ok("deploy", "systemd", "--user", "daemon").replace("/etc/systemd/system", str(tmp_path))
-    subprocess.run(["awk", "/^# file: /{file=$3} file{print > file}"], input=printed, text=True, check=True)
-    verified = subprocess.run(
-        [
-            "systemd-analyze",
-            "verify",
-            "--man=no",
-            "--recursive-errors=no",
-            str(tmp_path / "postroom-shop-relay.service"),
-        ],
-        env={**os.environ, "SYSTEMD_UNIT_PATH": f"{tmp_path}:"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert verified.returncode == 0, verified.stderr
-    assert "postroom" not in verified.stderr
-
-
 def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> None:
     folder = tmp_path / "nagios"
     folder.mkdir()
@@ -286,9 +272,8 @@ def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> N
     assert "Checked 4 services" in accepted.stdout, accepted.stdout
 
 
-def test_supervisord_runs_the_relay(shop: Shop, supervisor: None) -> None:
+def test_the_worker_under_supervisord_forwards_the_outbox(shop: Shop, supervisor: None) -> None:
     with Supervisord(shop.ok("deploy", "supervisor")) as its:
-        wait_until(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())
+        wait_until(lambda: len(its.pids()) == 1, lambda: its.control("status") + its.log())
         shop.commit(shop.idle, [1])
         wait_until(lambda: shop.broker_figures(shop.idle).ready == 1, its.log)
-        assert "stopped" in its.control("stop", "postroom-shop:postroom-shop-relay")

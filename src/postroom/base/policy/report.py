@@ -29,8 +29,6 @@ class Bottleneck(StrEnum):
 
     DECLARED = "declared"
     """The handler's ``concurrency`` or ``processes``, or their default of 1."""
-    PROCESS_QUEUE = "process_queue"
-    """It is a job, which ``process_queue`` runs one at a time."""
     POOL = "pool"
     """The pool has a fixed size."""
     STARTING = "starting"

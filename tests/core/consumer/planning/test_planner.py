@@ -166,7 +166,7 @@ def find_pool(command, queue, neighbour="Django task"):
 
 
 def format_table():
-    lines = ["| declaration | " + " | ".join(f"`{command}`" for command in COMMANDS) + " |", "|---|---|---|---|---|"]
+    lines = ["| declaration | " + " | ".join(f"`{command}`" for command in COMMANDS) + " |", "|---|---|---|"]
     for label, queue in MANUAL_ROWS.items():
         cells = [format_cell(command, queue) for command in COMMANDS]
         lines.append(f"| {label} | {' | '.join(cells)} |")

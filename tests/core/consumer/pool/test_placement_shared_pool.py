@@ -1,4 +1,4 @@
-"""``process_queue --processes --threads``: one pool for all queues."""
+"""``--processes`` and ``--threads``: one pool for all queues."""
 
 import signal
 import sqlite3
@@ -33,7 +33,7 @@ def most_at_once(stage, prefix=""):
 
 
 @pytest.mark.medium
-def test_a_queue_that_declares_no_size_uses_the_whole_pool(stage):
+def test_a_job_that_declares_no_size_uses_the_whole_pool(stage):
     stage.publish("first", *gated("a", 20))
     consumer = start(stage, ["first", "second", "videos"], "--processes", "2", "--threads", "3")
     stage.until(lambda: len(stage.ns("begin")) == 6)

@@ -19,12 +19,11 @@ def pid_of(stage, n):
 
 
 def test_small_async_queues_share_an_executor_and_run_side_by_side(simulated):
-    others = ["apart", "many", "long", "plain"]
-    for queue in SMALL + others:
+    for queue in [*SMALL, "apart"]:
         simulated.publish(queue, {"do": "gate", "n": queue})
     simulated.consumer("--all", app=APP)
     assert len({pid_of(simulated, queue) for queue in SMALL}) == 1
-    assert len({pid_of(simulated, queue) for queue in ["one", *others]}) == 5
+    assert pid_of(simulated, "apart") != pid_of(simulated, "one")
 
 
 @pytest.mark.slow
