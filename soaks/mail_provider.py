@@ -76,7 +76,7 @@ def run(broker: str, short: bool = False) -> Result:
         for miss in result.describe_misses():
             progress(miss)
         if not result.held:
-            progress(_end_of_log(here))
+            progress(here.log()[-6000:])
     return result
 
 
@@ -328,9 +328,3 @@ def _check_attempts(here: Scene, periods: dict[str, tuple[float, float]], result
             result.note(**{f"{stage}_attempts": outcomes})
             result.at_least(f"{stage}_recorded_successes", outcomes["consumed"], 1)
             result.at_most(f"{stage}_failed_attempts", outcomes["failed"] + outcomes["buried"], 0)
-
-
-def _end_of_log(here: Scene) -> str:
-    """Leaves out the warnings about the jobs of other soaks, which each worker finds in this package."""
-    lines = [line for line in here.log().splitlines() if "will not run here" not in line]
-    return "\n".join(lines)[-6000:]

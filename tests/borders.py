@@ -33,13 +33,14 @@ MAY_EXTEND = {
 }
 OPEN_TO_TASKS = (
     "postroom.base.policy.retry_rule",
-    "postroom.base.system.module_source",
+    "postroom.base.system.submodules",
     "postroom.base.system.time_of_day",
     "postroom.base.wire.flow_queues",
     "postroom.base.wire.headers",
     "postroom.base.wire.plain_arguments",
     "postroom.base.wire.plain_secrets",
     "postroom.django.connections",
+    "postroom.django.discovery",
     "postroom.django.receivers",
     "postroom.django.schedules",
     "postroom.django.single_statement",

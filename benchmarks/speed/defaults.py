@@ -26,7 +26,6 @@ from testbed.waiting import TIMEOUT
 
 from .bench import CORES, PYTHON, Figures, Rounds, python_version, rounded
 from .losses import purge_backlog
-from .settling import wait_for_searches
 
 APP = "benchmarks.apps.defaults"
 CEILING = 256
@@ -237,5 +236,5 @@ def _idle_memory(node: RabbitNode, command: str) -> float:
         consumer = here.start("-m", *command.split(), SYSTEM="postroom")
         if not until(lambda: bool(serving_executors_of(consumer.pid)), TIMEOUT):
             raise RuntimeError(f"{command} does not start:\n{here.log()[-3000:]}")
-        wait_for_searches()
+        time.sleep(3)  # The memory is that of a worker whose start is over.
         return processes.pss_of_tree(consumer.pid)

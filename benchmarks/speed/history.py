@@ -29,7 +29,6 @@ from benchmarks.apps.drain import singles
 from benchmarks.speed import jobs
 from benchmarks.speed.bench import Bench, Figures, rounded, rounds
 from benchmarks.speed.jobs_bench import Project
-from benchmarks.speed.settling import wait_for_searches
 from postroom import queue_json_publish_many
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.message import new_id
@@ -90,7 +89,6 @@ def _details(result: Result, broker: str, short: bool) -> None:
     with scene(broker) as here, ExitStack() as stack:
         project = Project(here, stack)
         measures = {level: _start_logging_worker(project, stack, level) for level in ("failures", "nothing")}
-        wait_for_searches()
         for measure in measures.values():
             measure()  # The first figure includes the worker's start.
         done, found = rounds(measures, 1 if short else DETAILS_ROUNDS, DETAILS_SECONDS)

@@ -26,7 +26,6 @@ from msgspec import structs
 from benchmarks.speed import jobs_async
 from benchmarks.speed.bench import Figures, Rounds, rounded, rounds
 from benchmarks.speed.jobs_bench import Contender, Project, Site, SlowServer
-from benchmarks.speed.settling import wait_for_searches
 from testbed.postgres_proxy import PostgresProxy
 from testbed.processes import cpu, cpu_of_ended_children, pss, tree
 from testbed.result import Result
@@ -251,7 +250,6 @@ def footprint(project: Project, site: Site, processes: int) -> Figures:
         on_each_process("publish", [0] * len(site.queues), site.queues)
         used = sum(cpu(pid) + cpu_of_ended_children(pid) for pid in tree(worker))
         on_each_process("orders", len(site.queues), site.queues)
-        wait_for_searches()
         pids = tree(worker)
         return {"cpu": used, "mb": sum(map(pss, pids)), "processes": len(pids)}
 

@@ -24,7 +24,6 @@ from testbed.smtp import MailServer
 from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 from .bench import PYTHON, Figures, python_version
-from .settling import wait_for_searches
 
 APP = "benchmarks.apps.invitations"
 WAYS_OF_THE_APP = ("loop", "bulk", "each")
@@ -79,7 +78,7 @@ def _measure(here: Scene, server: MailServer, way: str, invitations: int) -> Fig
     resetter = here.talk_to("-m", APP, python=PYTHON, **site)
     for sender in (inviter, resetter):
         sender.stdout.readline()
-    wait_for_searches()
+    time.sleep(3)  # The worker's start is not part of the measurement.
 
     guests = [f"guest{number}@example.com" for number in range(invitations)]
     invited_at = _send(inviter, guests)

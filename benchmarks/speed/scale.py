@@ -13,7 +13,6 @@ from pathlib import Path
 
 from benchmarks.apps.scale import marks
 from benchmarks.speed.bench import TIMING_MARGIN, Figures, rounds
-from benchmarks.speed.settling import wait_for_searches
 from postroom import configure
 from postroom.core.runtime.runtime import broker as own_broker
 from testbed.postgres import Postgres
@@ -62,7 +61,6 @@ def _consumers(result: Result, short: bool) -> None:
     sizes, divisor = ((1, 2), 50) if short else (CONSUMERS, 1)
     with ExitStack() as stack:
         groups = {str(size): stack.enter_context(consumers(size)) for size in sizes}
-        wait_for_searches()
         for name, load, events in (("backlog", Consumers.backlog, BACKLOG), ("trickle", Consumers.trickle, TRICKLE)):
             measures = {size: partial(load, group, events // divisor) for size, group in groups.items()}
             _, found = rounds(measures, 1 if short else 7, 55)

@@ -1,6 +1,6 @@
 """Takes an application out of this repository, for measurements that begin with a worker's first job.
 
-A new worker searches its application's project for unimported jobs. For this repository, that takes seconds.
+A worker of the release 0.10, with which some benchmarks compare, reads all of its project's source at the start.
 """
 
 import shutil

@@ -28,7 +28,7 @@ To declare a queue
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
     ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules belong to the
-    application, and ``find_unimported`` which of them declare handlers without being imported.
+    application, and ``import_job_module`` imports one of the former.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
     ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``, ``delay_in_broker``,
@@ -154,10 +154,10 @@ __all__ = [
     "find_assignment",
     "find_queue",
     "find_route",
-    "find_unimported",
     "forward_events",
     "gate",
     "has_flows",
+    "import_job_module",
     "in_callers_transaction",
     "inherit_options",
     "is_own_package",
@@ -256,7 +256,7 @@ if TYPE_CHECKING:
     )
     from postroom.core.queues.dead_letter import on_buried
     from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
-    from postroom.core.queues.discovery import job_modules
+    from postroom.core.queues.discovery import import_job_module, job_modules
     from postroom.core.queues.handler_classes import BatchWorker, Worker
     from postroom.core.queues.merging import USE_A_GROUP, inherit_options, merge_jobs
     from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
@@ -273,7 +273,6 @@ if TYPE_CHECKING:
     )
     from postroom.core.queues.roles import has_flows, owning_queue, role_of
     from postroom.core.queues.specification import Specification
-    from postroom.core.queues.unimported import find_unimported
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import OutboxSource, check_origin, publish_unrelayed, relayed_sources
@@ -361,11 +360,10 @@ else:
             ),
             ".core.queues.dead_letter": ("on_buried",),
             ".core.queues.declaring": ("declares", "declaring_function", "refuse_declaration"),
-            ".core.queues.discovery": ("job_modules",),
+            ".core.queues.discovery": ("import_job_module", "job_modules"),
             ".core.queues.handler_classes": ("BatchWorker", "Worker"),
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
-            ".core.queues.unimported": ("find_unimported",),
             ".base.system.threads": ("ServiceThread", "gate"),
             ".base.text.advice": ("DeclaredBy", "OptionPlace"),
             ".core.queues.merging": ("USE_A_GROUP", "inherit_options", "merge_jobs"),

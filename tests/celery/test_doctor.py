@@ -39,8 +39,7 @@ def touch(**_): ...
 def reload_models(state): ...
 
 @app.task(Request="troubled:Request", priority=0)
-def length(redis):
-    return redis.llen("celery")
+def length(): ...
 """
 
 
@@ -60,26 +59,6 @@ def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
 
 
 @pytest.mark.slow
-def test_the_length_from_a_channels_client_is_not_reported(caller):
-    code = """
-from celery import Celery
-
-app = Celery(broker="postroom://")
-
-@app.task
-def length():
-    client = app.broker_connection().channel().client
-    return client.llen("celery")
-"""
-    (caller.folder / "counting.py").write_text(code)
-    environment = {"POSTROOM_CELERY": "counting:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}
-    doctor = caller.start("-m", "postroom", "doctor", **environment)
-    doctor.wait(TIMEOUT)
-    assert "the application has 1 task" in caller.log(doctor)
-    assert "from Redis" not in caller.log(doctor)
-
-
-@pytest.mark.slow
 def test_what_cannot_work_is_reported(caller):
     (caller.folder / "troubled.py").write_text(TROUBLED)
     environment = {"POSTROOM_CELERY": "troubled:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}
@@ -87,7 +66,7 @@ def test_what_cannot_work_is_reported(caller):
     consumer = caller.start("-m", "postroom", "process_queue", "--queue", "celery.celery", **environment)
     assert doctor.wait(TIMEOUT) == 1
     serious = ("broker_url is redis://", "Liveness", "reload_models", "custom Request", "greenlets", "queue all")
-    for words in (*serious, "type headers", "heartbeat_sent", "Flower", "from Redis", "worker_prefetch_multiplier"):
+    for words in (*serious, "type headers", "heartbeat_sent", "Flower", "worker_prefetch_multiplier"):
         assert words in caller.log(doctor)
     assert "without task_default_priority" in caller.log(doctor)
     logged = (*serious, "heartbeat_sent", "Flower", "no effect under Postroom: worker_prefetch_multiplier")
@@ -110,8 +89,8 @@ def receive(**_): ...
 
 
 def findings(app):
-    """Returns the warnings and problems as lines. It leaves out those about the source of the imported tests."""
-    new_findings = [each for each in Doctor(app).diagnose(None) if each.level != "ok" and ": tests." not in each.what]
+    """Returns the warnings and problems as lines."""
+    new_findings = [each for each in Doctor(app).diagnose(None) if each.level != "ok"]
     return [f"{each.level}: {each.what}: {each.remedy}" for each in new_findings]
 
 

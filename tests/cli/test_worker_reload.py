@@ -98,7 +98,6 @@ def test_saved_code_runs_or_the_worker_says_why_not(terminal: Terminal) -> None:
     terminal.save("jobs.py", JOBS)
     terminal.wait_for("consuming")
     terminal.save("emails.py", "from postroom import job\n@job\ndef welcome(cents: int) -> None: print('hello')")
-    terminal.wait_for("welcome will not run here")
     terminal.enqueue("welcome")
     terminal.save("workers.py", "import shop.emails")
     terminal.wait_for("hello")

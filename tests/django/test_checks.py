@@ -271,40 +271,29 @@ SCATTERED_JOB_FILES = {
     "store/tests.py": job_source("in_tests"),
     "store/urls.py": "from . import indirect, models, shared, signals, tasks, views, wrapped\nurlpatterns = []\n",
     "site_urls.py": "from django.urls import include, path\nurlpatterns = [path('', include('store.urls'))]\n",
-    # These only look like modules with Postroom's jobs.
-    "jobs/__init__.py": "",
-    "jobs/tasks.py": "from no_such_library import job\n@job\ndef theirs(): ...\n",
-    "jobs/jobs/hourly.py": "raise SystemExit('it was imported')\n",
 }
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("first_import", ["site_urls", "postroom.django.project"])
-def test_jobs_that_no_consumer_imports_are_named(tmp_path: Path, first_import: str) -> None:
-    """Django runs its checks in any order, so the URLs may be imported before the workers or after them."""
+def test_the_doctor_names_the_jobs_that_only_the_urlconf_imports(tmp_path: Path) -> None:
     site = Site(tmp_path, SCATTERED_JOB_FILES, PROJECT_URLS="site_urls")
-    check = "from django.core.management import call_command; call_command('check')"
-    status, stderr = site.python("-c", f"import django; django.setup(); import {first_import}, store.tests; {check}")
-    assert status == 0, stderr
-    reported_jobs = re.findall(r"W016\) store\.(\S+) would never run", stderr)
-    assert sorted(reported_jobs) == ["lazy.lazy", "shared.shares", "views.in_views", "wrapped.wrapped"]
-    assert stderr.count("(postroom.") == 4
-    assert f"{tmp_path}/store/views.py:2: (postroom.W016) store.views.in_views would never run, because" in stderr
-    assert "or add `import store.views` to a workers.py" in stderr
+    assert site.python("-m", "django", "migrate", "-v0")[0] == 0
+    site.python("-m", "django", "postroom", "declare")
+    output = forked.run(["-m", "django", "postroom", "doctor"], site.folder, site.environment).stdout
+    reported = re.findall(r"(\w+) would never run, because only the URLconf imports (\S+)", " ".join(output.split()))
+    assert reported == [("shares", "store.shared"), ("in_views", "store.views"), ("wrapped", "store.wrapped")], output
 
 
 @pytest.mark.medium
-def test_a_factory_that_is_not_discovered_is_named(tmp_path: Path) -> None:
-    files = {
-        "store/__init__.py": "",
-        "store/factory.py": "from postroom import job\ndef register(name):\n    job(name)(lambda: None)\n",
-        "store/tasks.py": "from .factory import register\nregister('sync')\n",
-        "store/ab_tests.py": job_source("assign"),
-    }
-    _, stderr = Site(tmp_path, files).python("-m", "django", "check")
-    assert "tasks.py:2: (postroom.W016) What register(…) declares would never run" in stderr
-    assert "or add `import store.tasks` to a workers.py" in stderr
-    assert "(postroom.W016) store.ab_tests.assign would never run" in stderr
+@pytest.mark.parametrize("is_library", [True, False])
+def test_only_a_librarys_tasks_may_fail_to_import(tmp_path: Path, is_library: bool) -> None:
+    files = {"addon/__init__.py": "", "addon/jobs.py": "", "addon/tasks.py": "import no_such_queue"}
+    site = Site(tmp_path / ("site-packages" if is_library else "project"), files)
+    status, stderr = site.python("-m", "django", "postroom", "worker", "--until-empty", "--queue", "invites")
+    assert ("Postroom imports addon.tasks to find jobs" in stderr) != is_library, stderr
+    assert ("consuming invites" in stderr) == is_library, stderr
+    assert is_library or status != 0
+    assert ("addon.tasks: (postroom.W001)" in site.python("-m", "django", "check")[1]) != is_library
 
 
 def test_consumers_find_the_jobs_and_tasks_of_an_app(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """The application of a round. It declares one job, with the API and the options that the round's plan names.
 
-Each round runs a copy named ``shop``, which imports nothing from the soaks or the testbed. Otherwise a worker would
-search this checkout for jobs, and warn of those of all other applications.
+Each round runs a copy named ``shop``, which imports nothing from the soaks or the testbed.
 """
 
 import json

@@ -101,12 +101,15 @@ def _truncate(text: str, limit: int) -> str:
 
 
 def describe_import_error(error: Exception) -> str:
-    """Returns one line with an import error's type and message, and the file and line that raised it."""
-    summary = tracebacks.format_exception_only(error)[-1].strip()
-    if isinstance(error, SyntaxError):
-        return f"{summary} ({error.filename}, line {error.lineno})"
+    """Returns one line with an import error's type and message, the file and line that raised it, and its notes."""
+    details = tracebacks.TracebackException.from_exception(error, lookup_lines=False)
+    notes = details.__notes__ or []
+    details.__notes__ = None
+    summary = list(details.format_exception_only())[-1].strip()
     # Skip the frames of the import system.
-    frames = [frame for frame in tracebacks.extract_tb(error.__traceback__) if "importlib" not in frame.filename]
-    if not frames:
-        return summary
-    return f"{summary} ({frames[-1].filename}, line {frames[-1].lineno})"
+    frames = [frame for frame in details.stack if "importlib" not in frame.filename]
+    if isinstance(error, SyntaxError):
+        summary += f" ({error.filename}, line {error.lineno})"
+    elif frames:
+        summary += f" ({frames[-1].filename}, line {frames[-1].lineno})"
+    return ". ".join([summary, *notes])

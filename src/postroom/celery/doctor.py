@@ -2,13 +2,10 @@
 
 import inspect
 import logging
-import os
-import re
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Final
 
 from celery import Celery
@@ -36,8 +33,6 @@ STEP_METHODS: Final = (
     *("register_with_event_loop", "get_consumers"),
 )
 PICKLE: Final = ("pickle", "application/x-python-serialize")
-COMPARISON: Final = re.compile(rb"startswith\(| in |[=!]=")
-FORMER_SCHEME: Final = re.compile(rb"""["'](rediss?|sentinel|(py)?amqps?)(:|://)?["']""")
 
 
 class Doctor(Extension):
@@ -70,7 +65,7 @@ class Doctor(Extension):
         yield Finding.ok(ABOUT, f"the application has {pluralize(len(own_tasks(app)), 'task')}")
         yield from _check_structure(app)
         yield from _group_by_reason(list(not_honoured(app)))
-        for check in (_check_pickle, _check_side_effects, _check_monitoring, _check_url_conditions):
+        for check in (_check_pickle, _check_side_effects, _check_monitoring):
             yield from check(app)
         if broker is not None:
             yield from _check_unnamed_queues(broker)
@@ -228,63 +223,12 @@ def _may_have_side_effects(task_class: type) -> bool:
     return any(code is None or "on_commit" not in code.co_names for code in codes)
 
 
-def _check_url_conditions(app: Celery) -> Iterator[Finding]:
-    """Yields a warning for the modules that test the broker's URL for Redis or RabbitMQ, but not for Postroom."""
-    modules = []
-    for name, source in _project_sources(app):
-        conditions = b"\n".join(line for line in source.splitlines() if b"broker" in line and COMPARISON.search(line))
-        if FORMER_SCHEME.search(conditions) and b"postroom" not in conditions:
-            modules.append(name)
-    if modules:
-        yield Finding.warning(
-            ABOUT,
-            "these modules seem to test the broker's URL for Redis or RabbitMQ, so priorities or other settings may "
-            f"have changed with it: {_abbreviate_names(modules)}",
-            "give postroom:// the same values as your former broker",
-        )
-
-
 def _check_monitoring(app: Celery) -> Iterator[Finding]:
     if monitors := [name for name in ("flower", "django_celery_monitor") if find_spec(name)]:
         message = (
             f"Celery's events are not sent, so these installed monitors see nothing: {_abbreviate_names(monitors)}"
         )
         yield Finding.warning(ABOUT, message, "use Postroom's dashboard and postroom metrics")
-    if readers := _redis_readers(app):
-        yield Finding.warning(
-            ABOUT,
-            f"these modules seem to read Celery's queues from Redis, where none is: {_abbreviate_names(readers)}",
-            "use postroom.queue_figures; of a channel's client, only llen and ping work",
-        )
-
-
-def _redis_readers(app: Celery) -> list[str]:
-    """Returns the project's modules that mention Celery and read Redis's lists."""
-    readers = []
-    for name, source in _project_sources(app):
-        has_channel = b".client.llen(" in source or re.search(rb"channel(\(\))?\.client\b", source)  # its llen works
-        reads_tasks = any(marker in source for marker in (b".lrange(", b".lindex(", b'"unacked"'))
-        reads_length = b".llen(" in source and not has_channel
-        if (reads_tasks or reads_length) and b"celery" in source:
-            readers.append(name)
-    return readers
-
-
-def _project_sources(app: Celery) -> Iterator[tuple[str, bytes]]:
-    """Yields the name and the lowercase source of each imported module in the packages that have the tasks, the
-    application or its settings."""
-    modules = [task.__module__ for task in app.tasks.values()]
-    modules.append(current().configuration.celery() or "")
-    modules.append(os.environ.get("DJANGO_SETTINGS_MODULE", ""))
-    modules.append(os.environ.get("CELERY_CONFIG_MODULE", "celeryconfig"))
-    packages = {re.split("[.:]", module)[0] for module in modules} - {"celery", "postroom"}
-    for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] in packages and (path := getattr(module, "__file__", None)):
-            try:
-                source = Path(path).read_bytes()
-            except OSError:  # it is in an archive
-                continue
-            yield name, source.lower()
 
 
 def _check_unnamed_queues(broker: Broker) -> Iterator[Finding]:

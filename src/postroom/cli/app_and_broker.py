@@ -31,7 +31,7 @@ def settings_for(args: Any) -> Settings:
         return Settings(app=configuration.app())  # the others are checked after the import
     current = runtime.settings()
     if current.sources["broker"] == "default" and current.app != DJANGO:
-        _refuse_django_project(args.verb, current.app)
+        _refuse_django_project(args.verb, current)
     return current
 
 
@@ -44,18 +44,15 @@ def application_for(args: Any) -> str:
 
 
 def broker_for(args: Any) -> Broker:
-    """Returns the broker, after configuring the command's log and importing the application if one is named. Warns on
-    stderr if the broker may be the wrong one. Raises PostroomError."""
+    """Returns the broker, after configuring the command's log and importing the application if one is named.
+    Raises PostroomError."""
     _configure_log()
     current = settings_for(args)
     if current.app is not None:
-        from postroom.core.queues import unused_broker
         from postroom.operate.import_application import load_application
 
         load_application(current.app)
         current = runtime.settings()
-        if warning := unused_broker.warning(current):
-            show(f"postroom: {warning}", file=sys.stderr)
     current_broker = runtime.broker()
     if current_broker.file is not None:
         _check_file(current_broker.file, current)
@@ -84,20 +81,29 @@ def _configure_log() -> None:
     logging.getLogger("postroom.management").handlers[:] = [handler]
 
 
-def _refuse_django_project(verb: str, app: str | None) -> None:
+def _refuse_django_project(verb: str, current: Settings) -> None:
     """Raises PostroomError if the working directory or the application's folder has a Django project, where the
-    default broker would be an unused file. An application that calls ``postroom.configure`` is accepted."""
-    places = _source_paths(app) if app else []
-    for folder in (Path.cwd(), *(place.parent for place in places)):
-        manage = folder / "manage.py"
-        if not manage.is_file() or b"DJANGO_SETTINGS_MODULE" not in manage.read_bytes():
-            continue
-        if any(_calls_configure(place) for place in places):
-            return
-        raise PostroomError(
-            f"{folder} has a Django project, whose settings say where the broker is: "
-            f"type manage.py postroom {verb} with the same arguments, or name the broker with --broker URL"
-        )
+    default broker would be an unused file. An application that names its own broker is accepted."""
+    places = _source_paths(current.app) if current.app else []
+    folders = [Path.cwd(), *(place.parent for place in places)]
+    project = next((folder for folder in folders if (folder / "manage.py").is_file()), None)
+    if project is None or find_spec("django") is None:
+        return
+    message = (
+        f"{project} has a Django project, whose settings say where the broker is: "
+        f"type manage.py postroom {verb} with the same arguments, or name the broker with --broker URL"
+    )
+    if current.app is not None:
+        from postroom.core.consumer.ask_broker_url import ask_broker_url  # Few commands get here.
+        from postroom.core.executor.protocol import Start
+
+        start = Start(current.app, {"app": current.app}, path=sys.path, foreground=False)
+        try:
+            if ask_broker_url(start, quiet=True) != current.broker:
+                return
+        except PostroomError:
+            message += f". If {current.app} is independent of that project, correct it, because its import fails"
+    raise PostroomError(message)
 
 
 def _source_paths(app: str) -> list[Path]:
@@ -106,13 +112,6 @@ def _source_paths(app: str) -> list[Path]:
     if spec is None:
         return []
     return [Path(place) for place in spec.submodule_search_locations or [spec.origin or "."]]
-
-
-def _calls_configure(place: Path) -> bool:
-    """Returns whether the source calls ``postroom.configure``, and so is independent of the Django project. It is
-    searched as text, because importing it might need Django's settings."""
-    files = place.rglob("*.py") if place.is_dir() else [place]
-    return any(re.search(rb"postroom[\s\S]*\bconfigure\(", file.read_bytes()) for file in files)
 
 
 def _check_file(file: Path, current: Settings) -> None:

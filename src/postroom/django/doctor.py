@@ -1,4 +1,4 @@
-"""Lets ``postroom doctor`` report migrations that have not been applied, and receivers that workers lack."""
+"""Lets ``postroom doctor`` report migrations that have not been applied, and jobs and receivers that workers lack."""
 
 import sys
 from collections import defaultdict
@@ -8,15 +8,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from django.apps import apps
+from django.conf import settings
 from django.core.signals import setting_changed
 from django.db import connections, router
 from django.dispatch import Signal
+from django.urls import get_resolver
 
 from postroom.base.finding import Finding
 from postroom.base.formatting import first_line, pluralize, truncate
 from postroom.base.system.threads import in_background
-from postroom.extend import Extension
+from postroom.extend import Extension, assignments
 
+from .discovery import is_project_module
 from .outbox import is_missing
 from .receivers import receivers_of
 
@@ -75,26 +78,44 @@ def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
     return [build_finding("migrations", message, f"manage.py migrate --database {alias}")]
 
 
-class Receivers(Extension):
-    """Warns of signal receivers that only the URLconf imports, because workers do not import that."""
+class WebOnlyDeclarations(Extension):
+    """Imports the URLconf after the worker's modules, and warns of the jobs and signal receivers that this adds."""
 
     def diagnose(self, broker: "Broker | None") -> Iterator[Finding]:
-        if broker is None:  # Most commands of manage.py wait for the system checks.
+        if broker is None:  # Django's system checks may have imported the URLconf first.
             return
-        from .unimported import web_only_modules  # only the doctor needs it
-
+        if not getattr(settings, "ROOT_URLCONF", None):
+            return
+        jobs_of_workers = set(_declaring_modules())
+        receivers_of_workers = set(_receiving_modules())
         try:
-            modules = web_only_modules()
+            get_resolver().url_patterns  # noqa: B018 - imports the views
         except Exception as error:  # noqa: BLE001 - the URLconf is the application's code
-            yield Finding.warning("signals", f"they were not checked: {first_line(str(error))}", "manage.py check")
+            yield Finding.warning("URLconf", f"it cannot be imported: {first_line(str(error))}", "manage.py check")
             return
-        for module, signal in sorted(set(_receiving_modules())):
-            if module in modules:
+        for module, job in sorted(set(_declaring_modules()) - jobs_of_workers):
+            yield Finding.warning(
+                "jobs",
+                f"{job} would never run, because only the URLconf imports {module}",
+                f"move it to the jobs.py of an installed app, or import {module} there",
+            )
+        for module, signal in sorted(set(_receiving_modules()) - receivers_of_workers):
+            if is_project_module(module):
                 yield Finding.warning(
                     "signals",
                     f"{module} has a receiver of {signal} that workers lack, because only the URLconf imports it",
                     f"import {module} in the ready() of its AppConfig",
                 )
+
+
+def _declaring_modules() -> Iterator[tuple[str, str]]:
+    """Yields the module that has declared each job, flow or handler, with its name."""
+    assigned = assignments()
+    companions = {name for assignment in assigned.values() for name in assignment.companions}
+    for queue in assigned.keys() - companions:
+        for declaration in assigned[queue].jobs.values() or [assigned[queue]]:
+            module = declaration.place.module
+            yield module.__name__ if module else declaration.target.__module__, declaration.where
 
 
 def _receiving_modules() -> Iterator[tuple[str, str]]:

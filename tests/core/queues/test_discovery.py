@@ -9,6 +9,7 @@ import pytest
 from postroom import configure
 from postroom.core.queues import discovery, registry
 from postroom.errors import DeclarationError
+from postroom.operate.import_application import load_application
 
 SOURCE = """
 calls = []
@@ -72,130 +73,95 @@ def test_discovery_explains_a_wrong_application(app: str, why: str) -> None:
 
 SEND = "def send() -> None: ...\n"
 JOB = f"from postroom import job\n@job\n{SEND}"
-FOREIGN = "raise SystemExit('it was imported')\n"
-COMMON = """
-from functools import partial
-import postroom
+SCRIPT = "raise SystemExit('it was imported')\n"
+HELPERS = """
 from postroom import job
-patient = partial(job, max_attempts=9)
-def logged(function):
-    return patient(function)
-def late(function):
-    from postroom import job as late
-    return late(function)
-def cached(function):
-    return cached(function)
-def create_app():
-    postroom.lifespan(print)
-def create_other_app():
-    app = object()
-    @postroom.job
-    def inside(): ...
-    return app
-def make(name):
-    @postroom.job(name)
-    def made(): ...
-    return made
-def in_group(group):
-    def declare(function):
-        return postroom.job(group=group)(function)
-    return declare
-def make_by_call(name):
-    return postroom.job(name)(lambda: None)
+class Defaults:
+    def task(self, function):
+        return job(function)
+    __call__ = task
+class Report:
+    def __init_subclass__(cls):
+        job(cls.__name__)(cls.run)
 """
 
 
 def write(folder: Path, files: dict[str, str]) -> None:
-    for name, text in {"common.py": COMMON, **files}.items():
+    for name, text in files.items():
         (folder / "kiosk" / name).parent.mkdir(exist_ok=True, parents=True)
         (folder / "kiosk" / name).write_text(text)
 
 
 @pytest.mark.usefixtures("own_registry")
 @pytest.mark.parametrize(
-    "files",
+    "file",
     [
-        {"jobs.py": JOB},
-        {"tasks.py": JOB},
-        {"jobs/__init__.py": "", "jobs/mail.py": JOB, "jobs/script.py": FOREIGN, "jobs/tests.py": JOB + FOREIGN},
-        {"jobs/mail.py": JOB},
-        {"queue_processors.py": JOB, "worker.py": FOREIGN},
-        {"worker/__init__.py": "", "worker/queue_processors.py": JOB},
-        {"jobs.py": "import logging\nfrom .mail import send\nlog = logging.getLogger(__name__)", "mail.py": JOB},
-        {"tasks.py": FOREIGN + "from .mail import send\nsend.enqueue()", "mail.py": JOB},
-        {"tasks/ab_tests.py": JOB},
-        {"tasks/test_connection.py": JOB + "@job\ndef test_connection(): ...\n"},
-        {"tasks/migrations.py": JOB},
-        {"tasks/migrations/__init__.py": "", "tasks/migrations/users.py": JOB},
-        {"tasks/__init__.py": "", "tasks/mail/__init__.py": "", "tasks/mail/send.py": JOB},
-        {"tasks/mail/daily/send.py": JOB},
-        {"tasks.py": "from .common import make\ndef other():\n    pass\nsend = make('send')"},
-        {"jobs.py": "from . import common\nfor name in ['send']:\n    common.make_by_call(name)"},
-        {"jobs.py": "from .mail import send\n__all__ = ['send']", "mail.py": JOB},
-        {"tasks.py": f"import postroom as p\n@p.job(max_attempts=2)\n{SEND}"},
-        {"tasks.py": f"from postroom import *\n{SEND}send = job(send)"},
-        {"tasks.py": "from postroom import Run, flow\n@flow('send')\ndef send(run: Run, event: int) -> None: ..."},
-        {"jobs.py": "from postroom import assign_queue\n@assign_queue('send')\ndef send(event: int) -> None: ..."},
-        {"jobs.py": "from postroom import job\ndef make(name):\n    job(name)(lambda: None)\nmake('send')"},
-        {"tasks.py": f"from .common import (\n    job,\n)\n@job\n{SEND}"},
-        {"tasks.py": f"from kiosk.common import patient as task\n@task\n{SEND}"},
-        {"tasks.py": f"from . import common\n@common.logged\n{SEND}"},
-        {"tasks.py": f"from .common import in_group\n{SEND}send = in_group('low')(send)"},
-        {"tasks.py": f"import kiosk.common\n@kiosk.common.late\n{SEND}"},
+        "jobs.py",
+        "tasks.py",
+        "tasks/__init__.py",
+        "tasks/mail/daily/send.py",
+        "tasks/ab_tests.py",
+        "tasks/migrations.py",
+        "queue_processors.py",
+        "worker/queue_processors.py",
     ],
-    ids=str,
 )
-def test_jobs_and_tasks_are_imported_if_they_declare_something(tmp_path: Path, files: dict[str, str]) -> None:
-    write(tmp_path, files)
+def test_conventional_modules_are_imported(tmp_path: Path, file: str) -> None:
+    write(tmp_path, {file: JOB})
     discovery.load("kiosk")
     assert "send" in registry.assignments()
 
 
+@pytest.mark.usefixtures("own_registry")
+def test_jobs_are_found_however_they_are_declared(tmp_path: Path) -> None:
+    ways = {
+        "by_method": "@Defaults().task\ndef by_method() -> None: ...",
+        "by_instance": "@Defaults()\ndef by_instance() -> None: ...",
+        "by_subclass": "class by_subclass(Report):\n    @staticmethod\n    def run() -> None: ...",
+    }
+    files = {f"jobs/{way}.py": f"from kiosk.helpers import *\n{source}" for way, source in ways.items()}
+    write(tmp_path, {"helpers.py": HELPERS, "jobs/__init__.py": "", **files})
+    discovery.load("kiosk")
+    assert ways.keys() <= registry.assignments().keys()
+
+
 @pytest.mark.parametrize(
-    "source",
+    "file",
     [
-        f"from celery import shared_task\n@shared_task\n{SEND}",
-        f"from django_rq import job\nfrom postroom import queue_json_publish\n@job\n{SEND}",
-        f"from no_such_library import flow\n@flow\n{SEND}",
-        f"from .common import cached, job\n@cached\n{SEND}",
-        f"from .jobs import job\n@job\n{SEND}",
-        "from .common import create_app\napp = create_app()\n",
-        "from .common import create_other_app\napp = create_other_app()\n",
-        "from .common import make\ndef later():\n    return make('send')\n",
-        "if False:\n    from .mail import send\n",
-        f"from postroom import job\ndef main():\n    @job\n    {SEND}if __name__ == '__main__':\n    main()\n",
-        f'"""\n{JOB}"""\n',
-        "print 'postroom'\n",
+        "worker.py",
+        "worker/__init__.py",
+        "jobs/__main__.py",
+        "jobs/run-once.py",
+        "tasks/conftest.py",
+        "tasks/tests.py",
+        "tasks/test_mail.py",
+        "tasks/mail_test.py",
+        "tasks/mail/tests/workers.py",
+        "tasks/migrations/0001_initial.py",
     ],
 )
-@pytest.mark.parametrize("file", ["jobs.py", "tasks/__init__.py"])
-def test_modules_of_these_names_that_are_something_else_are_not_imported(
-    tmp_path: Path, file: str, source: str
-) -> None:
-    write(tmp_path, {file: FOREIGN + source, "mail.py": JOB + FOREIGN})
+def test_scripts_tests_and_migrations_are_not_imported(tmp_path: Path, file: str) -> None:
+    write(tmp_path, {file: SCRIPT})
     discovery.load("kiosk")
     assert {name for name in sys.modules if name.startswith("kiosk.")} == {"kiosk.workers"}
 
 
+def test_a_folder_of_data_does_not_replace_a_variable(tmp_path: Path) -> None:
+    write(tmp_path, {"jobs/__init__.py": "templates = 'loaded'", "jobs/templates/mail.html": ""})
+    assert discovery.load("kiosk").jobs.templates == "loaded"
+
+
 @pytest.mark.parametrize(
-    "files",
+    ("source", "cause"),
     [
-        {"tasks/test_mail.py": JOB + FOREIGN + "def test_send(): ..."},
-        {"tasks/mail_tests.py": JOB + FOREIGN + "from django.test import TestCase"},
-        {"tasks/mail_test.py": JOB + FOREIGN + "class MailTests(Base): ..."},
-        {"tasks/mail/tests/workers.py": JOB + FOREIGN},
-        {"tasks/slow_tests/workers.py": JOB + FOREIGN, "tasks/slow_tests/test_mail.py": "def test_send(): ..."},
-        {"tasks/migrations/__init__.py": "", "tasks/migrations/0001_initial.py": JOB + FOREIGN},
+        ("import no_such_library", "No module named 'no_such_library'"),
+        ("def (", "SyntaxError"),
+        (SCRIPT, "SystemExit('it was imported')"),
     ],
-    ids=lambda files: next(iter(files)),
 )
-def test_tests_and_migrations_are_not_imported(tmp_path: Path, files: dict[str, str]) -> None:
-    write(tmp_path, files)
-    discovery.load("kiosk")
-    assert not [name for name in sys.modules if name.startswith("kiosk.tasks.")]
-
-
-def test_a_syntax_error_beside_a_job_is_reported(tmp_path: Path) -> None:
-    write(tmp_path, {"jobs.py": JOB + "def ("})
-    with pytest.raises(SyntaxError):
-        discovery.load("kiosk")
+def test_a_module_that_cannot_be_imported_is_named(tmp_path: Path, source: str, cause: str) -> None:
+    write(tmp_path, {"tasks/deploy.py": source})
+    with pytest.raises(DeclarationError) as raised:
+        load_application("kiosk")
+    assert cause in str(raised.value)
+    assert "Postroom imports kiosk.tasks.deploy to find jobs. Correct that module, or rename" in str(raised.value)

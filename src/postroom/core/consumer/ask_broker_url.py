@@ -33,15 +33,16 @@ class BrokerURL:
         with self._lock:
             if self._url == previous_url and time.monotonic() >= self._fresh_until:
                 try:
-                    self._url = _ask_application(self._start)
+                    self._url = ask_broker_url(self._start)
                 finally:
                     if self._url == previous_url:
                         self._fresh_until = time.monotonic() + ASK_INTERVAL
             return self._url
 
 
-def _ask_application(start: Start) -> str:
-    with closing(ApplicationProcess[str](__name__, str)) as process:
+def ask_broker_url(start: Start, *, quiet: bool = False) -> str:
+    """Imports the application in another process, and returns its broker's URL. Raises PostroomError."""
+    with closing(ApplicationProcess[str](__name__, str, quiet=quiet)) as process:
         try:
             return process.call(start, IMPORT_TIMEOUT)
         except NoAnswer as error:

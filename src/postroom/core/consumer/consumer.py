@@ -27,7 +27,7 @@ from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, LogFailure, QueueDeclaration, Start
 from postroom.core.queues.grace import name_longer_jobs
 from postroom.core.runtime.runtime import new_broker
-from postroom.errors import DeclarationError, SettingsError, UnknownQueue
+from postroom.errors import SettingsError
 
 from .ask_broker_url import BrokerURL
 from .assembly import assemble
@@ -171,13 +171,7 @@ async def consume(options: ConsumerOptions, watch_alerts: AlertWatcher) -> int:
             return stop.exit_status
         first_executor, declared = import_task.result()
         consumer = Consumer(options, executors, stop, reload_request, sources, first_executor, declared)
-        status = await consumer.run(systemd, health, watch_alerts, reload_on_sighup=not is_foreground)
-        if options.until_empty:
-            executors.finish_search()
-        return status
-    except (DeclarationError, UnknownQueue):
-        executors.finish_search()  # An unimported job may explain the error.
-        raise
+        return await consumer.run(systemd, health, watch_alerts, reload_on_sighup=not is_foreground)
     finally:
         sources.close()
         executors.close()
@@ -369,8 +363,6 @@ class Consumer:
         )
 
     def _log_start(self) -> None:
-        if self._declared.broker_warning:
-            log.error("%s", self._declared.broker_warning)
         log.info("%s: consuming %s", self._broker.url, format_names(sorted(self._queues), MAX_LOGGED_QUEUES))
         dedicated_names = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
         if self._options.queues.only_shared and dedicated_names:

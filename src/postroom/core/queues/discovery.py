@@ -3,14 +3,13 @@
 import importlib
 import importlib.util
 import inspect
-import sys
 from collections.abc import Iterable
 from types import ModuleType
 from typing import Any, Final
 
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
-from postroom.errors import DeclarationError, did_you_mean
+from postroom.errors import DeclarationError, PostroomError, did_you_mean
 
 JOB_MODULES: Final = ("jobs", "tasks", "queue_processors", "worker.queue_processors")
 """Where a package may have its jobs, besides ``workers``. The last two are Zulip's."""
@@ -21,7 +20,7 @@ _created: dict[tuple[ModuleType, str], object] = {}
 
 def load(app: str, calls_factory: bool = True) -> ModuleType:
     """Imports and returns the module ``app``. Also imports its submodules ``queues`` and ``workers``, if they exist,
-    and those that ``job_modules`` finds.
+    and its ``job_modules``.
 
     ``app`` may name an object in the module, as ``shop:app`` and ``shop:create_app()`` do. If that is an application
     factory, it is called once, before the submodules are imported.
@@ -51,7 +50,7 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
         for submodule in ("queues", "workers"):
             import_submodule(name, submodule)
         for job_module in job_modules([name]):
-            importlib.import_module(job_module)
+            import_job_module(job_module)
     current().extensions.load_integrations()
     return module
 
@@ -99,25 +98,24 @@ def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
 
 
 def job_modules(packages: Iterable[str]) -> list[str]:
-    """Returns the ``JOB_MODULES`` of these imported packages, and the modules at any depth below them, if they
-    declare something of Postroom's. That is read from their source, because such a module may as well belong to
-    another task queue, or be a script. In place of any other one, it returns the modules whose jobs that imports."""
-    candidates = []
-    for package in packages:
-        for name in JOB_MODULES:
-            child = f"{package}.{name.partition('.')[0]}"  # The search for a grandchild would import the child.
-            if child in sys.modules or importlib.util.find_spec(child):
-                candidates.append(f"{package}.{name}")
-    if not candidates:
-        return []
-    from postroom.base.system.module_source import Sources  # late, because most processes do without it
+    """Returns the ``JOB_MODULES`` that these imported packages have, and the modules below them."""
+    from postroom.base.system.submodules import find_submodules  # late: a publisher may never get here
 
-    declaring: list[str] = []
-    imported: list[str] = []
-    for root in filter(None, map(Sources().find, candidates)):
-        for module in (root, *root.descendants(with_folders=True)):
-            if module.declares():
-                declaring.append(module.name)
-            else:
-                imported += (other.name for other in module.imported_job_modules())
-    return list(dict.fromkeys(declaring + imported))
+    return [module for package in packages for name in JOB_MODULES for module in find_submodules(package, name)]
+
+
+def import_job_module(name: str) -> None:
+    """Imports one of ``job_modules``. Its exception gets a note that says why it was imported. Raises ImportError if
+    the module exits, as a script does."""
+    advice = (
+        f"Postroom imports {name} to find jobs. Correct that module, or rename or move it if it is not for Postroom."
+    )
+    try:
+        importlib.import_module(name)
+    except SystemExit as error:
+        raise ImportError(f"{name} has raised {error!r}. {advice}", name=name) from error
+    except PostroomError:
+        raise
+    except Exception as error:
+        error.add_note(advice)
+        raise

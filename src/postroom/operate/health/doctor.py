@@ -20,8 +20,7 @@ from postroom.base.url import masked
 from postroom.base.version import VERSION
 from postroom.base.wire.decodable import find_decoding_problem
 from postroom.brokers.base import Broker
-from postroom.core.queues import registry, unused_broker
-from postroom.core.queues.unimported import warnings_of_unimported
+from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current, new_broker, settings
@@ -64,8 +63,6 @@ def diagnose_application() -> Iterator[Finding]:
         else:
             load_application(app)
             yield Finding.ok("application", f"{app} is imported")
-            for warning in warnings_of_unimported(app):
-                yield Finding.warning("application", warning)
         runtime.current().check_broker()
         app_settings = settings()
     except PostroomError as error:
@@ -117,8 +114,6 @@ def _diagnose_settings(app_settings: Settings) -> Iterator[Finding]:
         value = getattr(app_settings, name)
         if value not in (None, DJANGO):  # manage.py sets the application "django"
             yield Finding.ok("settings", f"{name} = {app_settings.shown(name)} from {app_settings.sources[name]}")
-    if unused_broker_warning := unused_broker.warning(app_settings):
-        yield Finding.warning("settings", unused_broker_warning)
     for finding in (diagnose_password_in_url(app_settings), diagnose_secrets_file(app_settings)):
         if finding is not None:
             yield finding

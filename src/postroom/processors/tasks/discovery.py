@@ -1,38 +1,36 @@
 """Finds the modules whose tasks may have queues of their own.
 
-The answer depends on the settings and the source, and never on what a process has imported, so that web servers and
-workers agree.
+The answer depends on the settings and the names of files, and never on what a process has imported, so that web
+servers and workers agree.
 """
 
-import re
+import sys
 from functools import cache
-from typing import Final
 
 from django.apps import apps
 
-_TASKS_API: Final = re.compile(r"\bdjango[._]tasks\b|\bfrom django import .*\btasks\b")
-_FUNCTION: Final = re.compile(r"^(?:async )?def (\w+)", re.MULTILINE)
+from postroom.base.system.submodules import find_submodules
+from postroom.django.discovery import import_app_module
+
+from .options import defined_task
 
 
 def task_modules() -> list[str]:
-    """Returns the task modules of all installed apps."""
-    return [module for package in task_packages() for module in _modules_in(package)]
+    """Imports the task modules of all installed apps, and returns their names."""
+    return [module for module in _all_modules() if import_app_module(module)]
 
 
 @cache
 def is_task_module(module: str) -> bool:
-    """Returns whether the module is one of ``task_modules``, without reading those of other apps."""
-    return any(module in _modules_in(package) for package in task_packages() if module.startswith(package))
+    """Returns whether the module is a task module, without listing those of other apps."""
+    return any(module in _modules_of(app.name) for app in apps.get_app_configs() if module.startswith(app.name))
 
 
-def function_paths() -> list[str]:
-    """Returns the dotted paths of the functions in the task modules, without importing them."""
-    return [
-        f"{module}.{function}"
-        for package in task_packages()
-        for module, functions in _modules_in(package).items()
-        for function in functions
-    ]
+def task_paths() -> list[str]:
+    """Returns the dotted paths of the tasks in those task modules that are imported."""
+    modules = [module for module in _all_modules() if module in sys.modules]
+    paths = [f"{module}.{name}" for module in modules for name in list(vars(sys.modules[module]))]
+    return list(filter(defined_task, paths))
 
 
 def task_packages() -> list[str]:
@@ -40,14 +38,10 @@ def task_packages() -> list[str]:
     return [f"{app.name}.tasks" for app in apps.get_app_configs()]
 
 
-@cache
-def _modules_in(package: str) -> dict[str, list[str]]:
-    """Returns those modules at or below ``package`` that mention Django's tasks, each with the names of its
-    functions. The others may belong to another task queue, and must not be imported."""
-    from postroom.base.system.module_source import Sources  # Most processes never read source.
+def _all_modules() -> list[str]:
+    return [module for app in apps.get_app_configs() for module in _modules_of(app.name)]
 
-    root = Sources().find(package)
-    if root is None:
-        return {}
-    modules = [root, *root.descendants(with_folders=True)]
-    return {module.name: _FUNCTION.findall(module.text) for module in modules if _TASKS_API.search(module.text)}
+
+@cache
+def _modules_of(app: str) -> list[str]:
+    return find_submodules(app, "tasks")

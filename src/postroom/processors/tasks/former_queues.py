@@ -10,7 +10,7 @@ from django.core.exceptions import SuspiciousOperation
 from postroom.extend import Broker, current, forward_events, unserved_queues
 
 from .calls import OWN_QUEUE_PREFIX, own_queue_name, queue_for
-from .discovery import function_paths, task_packages
+from .discovery import task_packages, task_paths
 from .queues import task_queues
 from .results import import_task
 
@@ -20,8 +20,8 @@ log = logging.getLogger(__name__)
 def forward_calls(broker: Broker) -> Generator[None, None, None]:
     """Moves the calls that are due to their task's shared queue, one batch in each step, and warns about those that
     cannot be moved. Raises BrokerError and PublishError."""
-    # The source suggests names, because RabbitMQ cannot always list its queues.
-    paths = {own_queue_name(path): path for path in function_paths()}
+    # The tasks suggest names, because RabbitMQ cannot always list its queues.
+    paths = {own_queue_name(path): path for path in task_paths()}
     prefixes = tuple(f"{OWN_QUEUE_PREFIX}{package}." for package in task_packages())
     listed = {name for name in broker.queues() if name.startswith(prefixes)}
     undeclared = listed.union(paths).difference(current().registry.queues)

@@ -25,7 +25,7 @@ def queue_of_call(task: Any, backend: str) -> str:
     if not isinstance(task, PostroomTask) or not task.own_queue_options:
         return shared_name
     if own is None:
-        advice = "define it in the module tasks of an installed app, and import task from Django there"
+        advice = "define it in the module tasks of an installed app"
     else:
         advice = "enqueue it without changing its backend, its queue_name or the sign of its priority"
     raise InvalidTask(

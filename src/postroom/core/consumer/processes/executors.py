@@ -27,7 +27,6 @@ from postroom.base.system.release_link import ReleaseLink
 from postroom.base.url import without_login
 from postroom.brokers.questions import CancelMode
 from postroom.core.consumer.state.in_flight import InFlightEvent
-from postroom.core.consumer.unimported_search import UnimportedSearch
 from postroom.core.executor.protocol import (
     CleanUp,
     Declared,
@@ -108,7 +107,6 @@ class Executors:
         self._unlogged_failures: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
         self._first_broker: _BrokerIdentity | None = None
-        self._search: UnimportedSearch | None = None
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
     @property
@@ -125,7 +123,6 @@ class Executors:
         serves: bool = True,
         is_quarantine: bool = False,
         queues: list[str] | None = None,
-        finds_unimported: bool = False,
     ) -> ExecutorProcess:
         """Starts an executor: by a fork if there is a template, and otherwise as a new process, which prepares only
         for ``queues`` if they are given. For ``serves`` and ``is_quarantine``, see ``ExecutorProcess``."""
@@ -134,7 +131,7 @@ class Executors:
             is_forking = self._fork(executor, template.process, is_template=False)
             if is_forking:
                 return executor
-        start_message = structs.replace(self._start_message, finds_unimported=finds_unimported)
+        start_message = self._start_message
         if queues is not None:
             start_message = structs.replace(start_message, queues=queues)
         try:
@@ -216,7 +213,7 @@ class Executors:
         """Starts an executor, waits until it has imported the application, and returns it with the declarations.
         Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
         error."""
-        executor = self.start(template, serves=serves, finds_unimported=serves)
+        executor = self.start(template, serves=serves)
         answer = None
         try:
             answer = await executor.answer()
@@ -226,7 +223,6 @@ class Executors:
         if isinstance(answer, Declared):
             if self._first_broker is None:
                 self._first_broker = self._identify_broker(answer)
-            self._start_search(answer)
             return executor, answer
         if not isinstance(answer, StartFailed):
             raise ChildProcessError(f"{ExitCause.from_status(answer).describe('the executor')} while it started")
@@ -235,20 +231,6 @@ class Executors:
                 self.on_update()
             raise PostroomUpdatedError(answer.reason)
         raise DeclarationError(answer.reason)
-
-    def _start_search(self, declarations: Declared) -> None:
-        """Starts the search for the jobs that this import has left out, in place of that for an earlier import."""
-        if declarations.search_scope is None:
-            return
-        if self._search is not None:
-            self._search.cancel()
-        self._search = UnimportedSearch(declarations.search_scope)
-        self._search.start()
-
-    def finish_search(self) -> None:
-        """Blocks until the warnings of unimported jobs are logged."""
-        if self._search is not None:
-            self._search.finish()
 
     def has_other_broker(self, declarations: Declared) -> bool:
         """Returns whether an executor has declared another broker than the one from which this consumer reads."""
@@ -341,8 +323,6 @@ class Executors:
     def close(self) -> None:
         """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
         self.housekeeping.stop()
-        if self._search is not None:
-            self._search.cancel()
         for executor in self._processes:
             executor.kill()
         self._loop.remove_signal_handler(signal.SIGCHLD)

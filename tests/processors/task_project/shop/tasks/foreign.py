@@ -1,1 +1,0 @@
-raise RuntimeError("This module belongs to another task queue, and must not be imported.")
