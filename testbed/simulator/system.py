@@ -33,6 +33,7 @@ from postroom.base.system import (
 )
 from postroom.core.consumer.unimported_search import UnimportedSearch
 from postroom.core.executor import executor, fork, memory_release, report, thread_safety
+from postroom.core.runtime import stop_signal
 
 from . import blocking, programs, sockets
 from .kernel import BOOT, Kernel, current, exit_process
@@ -108,7 +109,8 @@ def install(kernel: Kernel, seed: int) -> None:
             },
             process_tree: {"is_visible": lambda: False},  # so no real process or socket is touched
             process_usage.ChildrenMeter: {"measure": lambda *_: (0.0, 0)},
-            thread_safety: {"add_audit_hook": _do_nothing},
+            thread_safety: {"activate": _do_nothing},
+            stop_signal: {"note": _do_nothing},  # Simulated jobs start no programs.
             idle_threads: {"free_thread_locals_soon": _do_nothing},
             memory_release: {"share_one_heap": _do_nothing},
             disks: {"find_nearly_full_local_disks": list},

@@ -1,11 +1,11 @@
 """Jobs that change their whole process."""
 
+import importlib
 import os
 import signal
 import sys
 import threading
 import time
-import types
 from pathlib import Path
 
 from postroom import current_event, job
@@ -14,8 +14,12 @@ from .acts import note
 
 FOLDER = Path(os.environ["STAGE_FOLDER"])
 
-if os.environ.get("WITH_ALARM"):
-    signal.signal(signal.SIGALRM, lambda *_: None)
+
+def ring(*_: object) -> None:
+    raise TimeoutError
+
+
+signal.signal(signal.SIGALRM, ring)
 
 
 def note_end(name: str) -> None:
@@ -51,14 +55,43 @@ def alarms(name: str) -> None:
 
 @job("stays")
 def stays() -> None:
-    note("begin", n="stays", directory=Path.cwd().name)
+    note("begin", n="stays", process=os.getpid(), directory=Path.cwd().name)
     while not (FOLDER / "gate").exists():
         time.sleep(0.02)
     os.chdir(Path.cwd())
     note_end("stays")
 
 
-@job("draws")
-def draws() -> None:
-    sys.modules.setdefault("matplotlib.pyplot", types.ModuleType("matplotlib.pyplot"))
-    note_end("draws")
+@job("rings", max_attempts=1)
+def rings(name: str) -> None:
+    try:
+        if name == "alarm":
+            signal.alarm(1)
+        else:
+            signal.setitimer(signal.ITIMER_REAL, 0.01)
+        time.sleep(60)
+    except TimeoutError:
+        note_end(name)
+
+
+@job("draws", max_attempts=1)
+def draws(name: str) -> None:
+    pyplot = importlib.import_module("matplotlib.pyplot")
+    getattr(pyplot, name)()
+    note("drawn", n=os.getpid())
+
+
+@job("complains", max_attempts=1)
+def complains() -> None:
+    raise ValueError("cannot move the main thread of this topic")
+
+
+@job("audits")
+def audits() -> None:
+    # Python checks the type of an event's name only if there is an audit hook.
+    try:
+        sys.audit(0)  # type: ignore[arg-type]
+    except TypeError:
+        note("hooks", n=True)
+    else:
+        note("hooks", n=False)

@@ -11,9 +11,9 @@ def start(stage, *flags, **environment):
     return stage.fork("-m", "postroom", "worker", "--app", "tests.apps.unsafe", *flags, **environment)
 
 
-def start_beside_a_long_job(stage, *flags):
+def start_beside_a_long_job(stage, *flags, **environment):
     stage.publish("stays", {})
-    start(stage, *flags)
+    start(stage, *flags, **environment)
     stage.until(lambda: stage.ns("begin"))
 
 
@@ -52,15 +52,56 @@ def test_a_job_that_sets_a_signal_handler_gets_a_main_thread(stage):
     stage.open_gate()
 
 
+@pytest.mark.parametrize("name", ["timer", pytest.param("alarm", marks=pytest.mark.slow)])
+def test_an_alarm_interrupts_only_the_job_that_has_set_it(stage, name):
+    start_beside_a_long_job(stage)
+    stage.publish("rings", {"name": name})
+    stage.until(lambda: stage.ns() or "TimeoutError" in stage.log())
+    assert stage.ns() == [name]
+    stage.open_gate()
+    stage.until(lambda: len(stage.ns()) == 2)
+    assert stage.ns("begin") == ["stays"]
+
+
+@pytest.mark.parametrize("name", ["figure", pytest.param("plot", marks=pytest.mark.medium)])
+def test_a_job_that_uses_pyplot_shares_no_process(stage, name):
+    package = stage.folder / "matplotlib"
+    package.mkdir()
+    (package / "__init__.py").touch()
+    (package / "pyplot.py").write_text("def figure(): ...\ndef gcf(): ...\ndef plot(): gcf()\n")
+    start_beside_a_long_job(stage, PYTHONPATH=f"{stage.folder}:src:.")
+    stage.publish("draws", {"name": name})
+    stage.until(lambda: stage.ns("drawn"))
+    (neighbour,) = stage.effects("begin")
+    assert neighbour["process"] not in stage.ns("drawn")
+    stage.open_gate()
+
+
+@pytest.mark.medium
+def test_the_words_of_an_error_isolate_no_queue(stage):
+    start_beside_a_long_job(stage)
+    stage.publish("complains", {})
+    stage.until(lambda: stage.dead("complains"))
+    assert "not thread-safe" not in stage.log()
+    stage.open_gate()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("flags", [(), ("--reload",)])
+def test_no_audit_hook_slows_down_the_jobs(stage, flags):
+    stage.publish("audits", {})
+    start(stage, *flags)
+    stage.until(lambda: stage.ns("hooks"))
+    assert stage.ns("hooks") == [False]
+
+
 @pytest.mark.slow
 def test_what_cannot_be_isolated_is_named_once(stage):
-    start(stage, WITH_ALARM="1")
-    for number, queue in enumerate(["draws", "draws", "delegates"]):
-        stage.publish(queue, {})
-        stage.until(lambda number=number: len(stage.ns()) > number)
-    stage.until(lambda: "os.chdir" in stage.log())
-    warnings = "".join(line for line in stage.log().splitlines() if "thread_safe=False" in line)
-    assert [warnings.count(name) for name in ("SIGALRM", "matplotlib.pyplot", "os.chdir")] == [1, 1, 1]
+    start(stage)
+    stage.publish("delegates", {})
+    stage.until(lambda: stage.ns() and "os.chdir" in stage.log())
+    (warning,) = (line for line in stage.log().splitlines() if "thread_safe=False" in line)
+    assert "a thread that a job has started uses os.chdir" in warning
 
 
 @pytest.mark.usefixtures("own_registry")

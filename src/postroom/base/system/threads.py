@@ -10,6 +10,7 @@ gevent, so that other greenlets run meanwhile.
 """
 
 import _thread
+import atexit
 import os
 import threading
 import time
@@ -20,6 +21,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from postroom.base.system.libraries import imported
+from postroom.base.system.windows import register_at_fork
 from postroom.errors import PostroomError
 
 if TYPE_CHECKING:
@@ -29,6 +31,8 @@ T = TypeVar("T")
 
 _START_TIMEOUT: Final = 1.0
 """Seconds for which a caller waits until a new ``ServiceThread`` runs."""
+_HUB_TIMEOUT: Final = 2.0
+"""Seconds for which the end of the program waits for a thread that is destroying its gevent hub."""
 
 
 def _get_unpatched(module: ModuleType, name: str) -> Any:
@@ -72,9 +76,23 @@ def _with_hub(run: Callable[[], object]) -> Callable[[], None]:
         try:
             run()
         finally:
-            gevent.get_hub().destroy(destroy_loop=True)
+            with _destroying_hub:
+                gevent.get_hub().destroy(destroy_loop=True)
 
     return run_and_close
+
+
+_destroying_hub = new_lock()
+"""The end of the program takes this lock for good, because Python crashes if it ends a thread inside ``destroy``."""
+
+
+def _renew_hub_lock() -> None:
+    global _destroying_hub
+    _destroying_hub = new_lock()
+
+
+register_at_fork(after_in_child=_renew_hub_lock)
+atexit.register(lambda: _destroying_hub.acquire(timeout=_HUB_TIMEOUT))
 
 
 def serve(run: Callable[[], object], name: str) -> None:
@@ -99,10 +117,14 @@ _thread_local: Final = _get_unpatched(_thread, "_local")()
 def refuse_on_a_loop(name: str, async_name: str) -> None:
     """Raises PostroomError if an event loop runs on this thread, unless it is a service thread. The message names the
     blocking function ``name``, and recommends its async variant ``async_name``."""
-    # This avoids importing asyncio.
-    get_running_loop = getattr(imported("asyncio"), "_get_running_loop", None)
-    if get_running_loop is not None and get_running_loop() is not None and not is_service_thread():
+    if is_on_a_loop() and not is_service_thread():
         raise PostroomError(f"{name} would block the running event loop: await {async_name} instead")
+
+
+def is_on_a_loop() -> bool:
+    """Returns whether an event loop runs on this thread, without importing asyncio."""
+    get_running_loop = getattr(imported("asyncio"), "_get_running_loop", None)
+    return get_running_loop is not None and get_running_loop() is not None
 
 
 def gate() -> "Gate":

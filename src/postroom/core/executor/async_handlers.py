@@ -9,6 +9,7 @@ from functools import partial
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import event_of
+from postroom.core.runtime import stop_signal
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.handler_loop import current_loop
@@ -190,7 +191,12 @@ class HandlerTasks:
                 slot.interruption,
                 slot.is_excused,
             )
-            returned = await runner.call(attempt)
+            try:
+                returned = await runner.call(attempt)
+            except Exception:
+                if delay := stop_signal.remaining_delay():
+                    await asyncio.sleep(delay)
+                raise
             if item.headers and h.awaits_result(item.headers):
                 reply = await runner.deliver_result_async(attempt, returned)
         except BaseException as raised:  # noqa: BLE001 - Whatever a handler raises is its failure.

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from .protocol import DebuggerStarted
 from .slot import Slot
@@ -19,7 +19,7 @@ POLL_INTERVAL: Final = 0.05  # seconds between the checks whether a debugged eve
 
 
 class DebuggerSupport:
-    """Notices a debugger by Python's audit events, and lets one thread of the worker at a time have the terminal."""
+    """Notices a debugger, and lets one thread of the worker at a time have the terminal."""
 
     def __init__(self, slots: Callable[[], list[Slot]], send: Callable[..., None]) -> None:
         self.was_used = False
@@ -29,14 +29,30 @@ class DebuggerSupport:
         self._thread_with_terminal: int | None = None
 
     def install(self) -> None:
-        sys.addaudithook(self._audit)
+        """Patches ``sys.breakpointhook``, and ``sys.audit``, which pdb calls when it starts. An audit hook would see
+        both, but it slows down the jobs."""
+        audit = sys.audit
+        breakpoint_hook = sys.breakpointhook
+        prepare = self._prepare
 
-    def _audit(self, event: str, arguments: tuple[object, ...]) -> None:
-        is_breakpoint = event == "builtins.breakpoint" and os.environ.get("PYTHONBREAKPOINT") != "0"
-        if (is_breakpoint or event == "pdb.Pdb") and os.getpid() == self._pid:
-            self._prepare()
+        def notice_pdb(event: str, /, *arguments: Any) -> None:
+            if event == "pdb.Pdb":
+                prepare()
+            audit(event, *arguments)
+
+        class BreakpointHook:
+            @property  # A method would add a frame, and the debugger would stop in it.
+            def __call__(self) -> Callable[..., Any]:
+                if os.environ.get("PYTHONBREAKPOINT") != "0":
+                    prepare()
+                return breakpoint_hook
+
+        sys.audit = notice_pdb
+        sys.breakpointhook = BreakpointHook()
 
     def _prepare(self) -> None:
+        if os.getpid() != self._pid:
+            return
         if not self.was_used:
             self.was_used = True
             self._send(DebuggerStarted())

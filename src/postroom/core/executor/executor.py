@@ -28,6 +28,7 @@ from postroom.core.queues.detail_rules import detail_rules_of
 from postroom.core.queues.grace import declared_timeouts
 from postroom.core.queues.handler_classes import BatchWorker, Worker
 from postroom.core.queues.search_scope import capture_scope
+from postroom.core.runtime import stop_signal
 from postroom.core.runtime.ending import Interest
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
@@ -39,7 +40,7 @@ from . import burial, fork, handler_log
 from .database_server import database_kind
 from .handlers import Handlers, Started
 from .lifespans import Lifespans
-from .main_thread import suggests_main_thread
+from .main_thread import needs_main_thread
 from .memory_release import share_one_heap
 from .own_thread import OwnThread
 from .protocol import (
@@ -236,7 +237,7 @@ def _prepare_process(scoreboard_fd: int) -> None:
     # Only the consumer stops an executor: first it takes back the events that have not started.
     for number in STOP_SIGNALS:
         if signal.getsignal(number) != signal.SIG_IGN:  # it stays ignored for child processes, as nohup intends
-            handle_signal(number, lambda *_: None)
+            handle_signal(number, stop_signal.note)
             signal.siginterrupt(number, False)
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(STACKS))
     _bind_to_consumer(scoreboard_fd)
@@ -404,6 +405,7 @@ def _start_handlers(
             channel.send(StartFailed(exception_text.startup_traceback(error)))
             break
         reasons: dict[str, str] = {}
+        need_main_thread = []
         assignments = registry.assignments()
         for name in message.queues:
             if name in started:
@@ -419,12 +421,13 @@ def _start_handlers(
                 reasons[name] = str(error)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - a start may raise anything
                 reasons[name] = exception_text.startup_traceback(error)
+                if needs_main_thread(error):
+                    need_main_thread.append(name)
         log.starting = ""
         channel.send(Starting(""))
         if not reasons:
             return [started[name] for name in message.queues], message
-        may_need_main_thread = [name for name, reason in reasons.items() if suggests_main_thread(reason)]
-        channel.send(HandlersFailed(reasons, may_need_main_thread))
+        channel.send(HandlersFailed(reasons, need_main_thread))
         if not started:
             break
     return [], None

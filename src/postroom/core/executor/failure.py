@@ -5,13 +5,15 @@ from collections.abc import Mapping
 from typing import Final
 
 from postroom.base import exception_text
+from postroom.base.databases import sqlite_locks
 from postroom.base.exception_groups import sole_cause
 from postroom.base.policy.retry_rule import RetryRule, deciding_error, rule_for
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Outage, Republished, Retry, TooLate
 from postroom.base.wire.error_info import ErrorInfo
 
-from .main_thread import needs_main_thread, suggests_main_thread
+from .main_thread import needs_main_thread
+from .memory_release import linked_errors
 from .protocol import Failed
 
 
@@ -85,7 +87,7 @@ def failure(
         )
         if kind is FailureKind.FAILED:
             failed.needs_main_thread = needs_main_thread(error)
-            failed.may_need_main_thread = suggests_main_thread(f"{failed.error}\n{trace}")
+            failed.is_lock_conflict = any(map(sqlite_locks.is_locked, linked_errors(error)))
         if isinstance(cause, Retry) and cause.hold and after > 0:
             failed.hold = "queue" if cause.hold == "queue" else True
         if isinstance(cause, Outage):

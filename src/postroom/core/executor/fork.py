@@ -125,21 +125,12 @@ def _reopen_files() -> None:
             os.close(new_fd)
 
 
-def _renew_state() -> None:
-    """Reseeds the random generators of NumPy and PyTorch, and recomputes when timed log files rotate, as a new
-    process would."""
+def _reseed() -> None:
+    """Reseeds the random generators of NumPy and PyTorch, as a new process would."""
     if (numpy_random := imported("numpy.random")) is not None:
         numpy_random.seed()  # Python does this only for its own generator
     if (torch := imported("torch")) is not None:
         torch.default_generator.seed()
-    if (handlers := imported("logging.handlers")) is not None:
-        for handler in (reference() for reference in list(getattr(logging, "_handlerList", ()))):
-            if isinstance(handler, handlers.TimedRotatingFileHandler):
-                # With a time that has passed, it would overwrite the file that another executor has rotated.
-                log = Path(handler.baseFilename)
-                handler.rolloverAt = handler.computeRollover(
-                    int(log.stat().st_mtime if log.exists() else time.time())
-                )
 
 
 def _has_shared_memory() -> bool:
@@ -188,7 +179,7 @@ def fork(template: bool, foreground: bool) -> bool:
         os.setpgid(0, 0)
     while os.getppid() == parent:  # This waits until the consumer has adopted the copy.
         time.sleep(0.0002)
-    _renew_state()
+    _reseed()
     return True
 
 

@@ -1,7 +1,6 @@
 """The started handlers of an executor: hands them the consumer's events, and reports their progress."""
 
 import math
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -72,14 +71,14 @@ class Handlers:
         scoreboard.open_accounts(serve.queues)
         self._pool = ThreadPool(scoreboard, serve.threads, self._main, on_refusal=self._wake_reporter)
         self._movable = {runner.name for runner, _ in started if serve.is_shared and not runner.policy.stays_in_pool}
-        self._directory = thread_safety.WorkingDirectory(self._movable, self._claim_process, self._warn)
+        self._guard = thread_safety.ProcessGuard(self._movable, self._claim_process, self._warn)
         self._intake = threading.Lock()
         self._accepts_events = True
         self._exclusive: set[str] = set()  # the queues that never share this process
+        self._claimants: set[str] = set()  # the queues that have asked for a process of their own
         # An application that declares the option knows about threads.
         self._warns = bool(self._movable) and not _declares_thread_unsafe_job()
         self._advice = thread_safety.advice()
-        self._modules = 0  # how many were imported at the latest look for hazards
         self._queues: dict[str, QueueThreads | HandlerTasks] = {}
         self._async_slots: Slots | None = None
         self._reports: dict[str, OutcomeReport] = {}
@@ -104,14 +103,13 @@ class Handlers:
                 self._queues[runner.name] = async_handlers.HandlerTasks(report, self._async_slots, loop)
             else:
                 self._queues[runner.name] = QueueThreads(
-                    report, self._pool, thread, self._after_event, self._request_replacement
+                    report, self._pool, thread, self._guard.restore_directory, self._request_replacement
                 )
 
     def start(self) -> None:
         _start_thread("postroom-report", self._report)
         if self._movable:
-            self._directory.guard()
-        self._warn_of_hazards()
+            thread_safety.activate(self._guard)
         event.listen_to_progress(self._note_progress)
         maintenance: list[Callable[[], None]] = []
         if self._reports_database_use and any(runner.has_database for runner, _ in self._started):
@@ -200,11 +198,6 @@ class Handlers:
             else:
                 queue.put(work.items, work.slots)
 
-    def _after_event(self) -> None:
-        self._directory.restore()
-        if self._warns and len(sys.modules) != self._modules:
-            self._warn_of_hazards()
-
     def _give_back_unstarted(self) -> None:
         self._send(GaveBack([place for queue in self._queues.values() for place in queue.recall()]))
 
@@ -216,16 +209,18 @@ class Handlers:
                 self._send(NeedsReplacement())
             self._give_back_unstarted()
 
-    def _claim_process(self, queue: str) -> bool:
+    def _claim_process(self, queue: str, can_stay: bool) -> bool:
         """Returns whether the running event of this queue may change the whole process. Unless the consumer has
-        promised that, the executor accepts no more events, and the answer is whether no other is running."""
+        promised that, the executor accepts no more events, and the event must be alone and able to stay."""
         if queue in self._exclusive:
             return True
         with self._intake:
-            self._accepts_events = False
-            self._send(NeedsOwnProcess(queue))
-            self._give_back_unstarted()
-            return sum(handler.running for handler in self._queues.values()) <= 1
+            if queue not in self._claimants:
+                self._claimants.add(queue)
+                self._accepts_events = False
+                self._send(NeedsOwnProcess(queue))
+                self._give_back_unstarted()
+            return can_stay and sum(handler.running for handler in self._queues.values()) <= 1
 
     def _report_database_use(self) -> None:
         """Reports the queues whose running events have used the database, since a long one ends too late for that."""
@@ -234,12 +229,6 @@ class Handlers:
             # The thread may move to another queue meanwhile.
             if thread.slot.place and scope.has_used_database and scope is thread.slot.statements:
                 self._reports[queue].used_database()
-
-    def _warn_of_hazards(self) -> None:
-        """Reports what is not thread-safe. A job may import such a module at any time."""
-        self._modules = len(sys.modules)
-        for text in thread_safety.hazards():
-            self._warn(text)
 
     def _warn(self, text: str) -> None:
         if self._warns:

@@ -5,7 +5,6 @@ What an application writes in an exception of its own never makes an event run a
 """
 
 import dis
-import re
 import threading
 from types import TracebackType
 from typing import Final
@@ -29,20 +28,6 @@ _RAISED_IN_C: Final = {
     "sqlite3.ProgrammingError": ("SQLite objects created in a thread can only be used in that same thread",),
     "greenlet.error": ("cannot switch to a different thread", "Cannot switch to a different thread"),
 }
-
-# These messages come from signal.signal, asyncio's get_event_loop, and objects that are bound to the importing
-# thread: sqlite3 and Django connections, and threading.local. In a traceback, the error's line is not indented.
-_SIGNS: Final = re.compile(
-    r"^\S.*(\bmain thread\b|no current event loop in thread|can only be used in that same thread|"
-    r"switch to a different thread|'_thread\._local' object has no attribute)",
-    re.MULTILINE,
-)
-
-
-def suggests_main_thread(error: str) -> bool:
-    """Guesses from the text of the application's exception whether its code needs the main thread. Libraries have no
-    common type for that. The guess can only give a queue its own executor, which is harmless."""
-    return _SIGNS.search(error) is not None
 
 
 def needs_main_thread(error: BaseException) -> bool:

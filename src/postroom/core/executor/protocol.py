@@ -181,11 +181,11 @@ class Starting(Struct, tag=28, array_like=True):
 
 class HandlersFailed(Struct, tag=13, array_like=True):
     """Up, after Serve: the handlers of these queues cannot start, and why. If the other queues' handlers have
-    started, the executor waits for a Serve that names only those. ``may_need_main_thread`` names the queues whose
-    errors suggest that."""
+    started, the executor waits for a Serve that names only those. ``need_main_thread`` names the queues whose
+    errors were raised because they did not start there."""
 
     reasons: dict[str, str]
-    may_need_main_thread: list[str] = []
+    need_main_thread: list[str] = []
 
 
 class Serve(Struct, tag=4, array_like=True):
@@ -343,15 +343,15 @@ class Done(Struct, tag=7, array_like=True):
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
     the error because the handler was not on the main thread. ``memory`` is as in ``Done``. With ``hold``, the event's
-    key or queue waits for ``after`` seconds too. ``may_need_main_thread`` means that the error only suggests
-    such a need. ``is_excusable`` means that a timeout has caused it, so a blocked event loop may excuse it."""
+    key or queue waits for ``after`` seconds too. ``is_lock_conflict`` means that SQLite gave up waiting for a
+    lock. ``is_excusable`` means that a timeout has caused it, so a blocked event loop may excuse it."""
 
     queue: str
     places: list[int]
     needs_main_thread: bool = False
     memory: int = 0
     hold: bool | Literal["queue"] = False
-    may_need_main_thread: bool = False
+    is_lock_conflict: bool = False
     is_excusable: bool = False
 
 

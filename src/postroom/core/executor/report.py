@@ -1,5 +1,6 @@
 """Sends the outcomes of events to the consumer."""
 
+import logging
 import math
 import resource
 import threading
@@ -8,12 +9,13 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final
 
+from postroom.base import exception_text
 from postroom.base.databases import sqlite_locks
 from postroom.base.policy import prefetch
 from postroom.base.settings import DetailLevel
 from postroom.base.system.process_usage import peak_resident
 from postroom.base.wire.steps import StepReport
-from postroom.core.runtime import statements
+from postroom.core.runtime import statements, stop_signal
 from postroom.core.runtime.attempt import Attempt, running
 
 from . import kept_log
@@ -22,6 +24,8 @@ from .memory_release import drop_tracebacks
 from .protocol import Done, GaveBack, Item, Logged, Up, UsedDatabase
 from .runner import QueueRunner
 from .scoreboard import CUT_OFF, FINISHED, Scoreboard
+
+log = logging.getLogger("postroom")
 
 MAX_BUFFERED: Final = 100
 """The most events that are reported in one message."""
@@ -114,16 +118,21 @@ class OutcomeReport:
 
     def fail(self, items: list[Item], error: BaseException, started: float) -> None:
         """Reports ``error`` as the outcome of each of these events, which share the run time since ``started``. An
-        event that was recalled or cut off is given back instead."""
+        event that was recalled, cut off or hit by a stop signal is given back instead."""
         seconds = (time.monotonic() - started) / len(items)
         is_recalled = isinstance(error, Recalled)
         if self._memory_limit and not is_recalled and self._memory() >= self._memory_limit:
             self.is_over_memory = True
         if self._watches_database and _has_used_database(error):
             self.used_database()
+        started_at = time.time() - (time.monotonic() - started)
+        is_stopped = not is_recalled and stop_signal.has_caused(error, started_at, self.runner.is_stopping)
         failures = []
         for item in items:
-            if is_recalled or self.scoreboard.recalled[item.place] == CUT_OFF:
+            if is_stopped:
+                text = "job %s of %s runs again, and no attempt is counted, because the worker was stopped: %s"
+                log.warning(text, item.id, self.runner.name, exception_text.sentence(error))
+            if is_recalled or is_stopped or self.scoreboard.recalled[item.place] == CUT_OFF:
                 self._send(GaveBack([item.place]))
                 continue
             failed = self.runner.failed(item, error, seconds)

@@ -1,34 +1,27 @@
-"""Notices code that changes its whole process, in an executor whose events run side by side."""
+"""Keeps a handler from changing its whole process while other events run in it."""
 
 import os
 import signal
-import sys
+import threading
 from collections.abc import Callable, Container
 from contextlib import suppress
+from functools import wraps
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Final
 
+from postroom.base.system.import_hooks import after_import
 from postroom.base.text.advice import own_process
 from postroom.core.queues import registry
 from postroom.core.runtime.attempt import running
 
-PYPLOT: Final = (
-    "the application imports matplotlib.pyplot, which has one current figure for all threads. Jobs run on threads, so"
-    " one may draw into the chart of another"
-)
-ALARM: Final = (
-    "the application handles SIGALRM, whose handler runs on the main thread. Jobs run on threads, so the signal.alarm"
-    " of one may fail another, or end their process"
-)
-STRAY_CHDIR: Final = (
-    "a thread that a job has started calls os.chdir, which changes the working directory of the other jobs in its"
-    " process too"
-)
+_unguarded_chdir: Final = os.chdir
+_guard: "ProcessGuard | None" = None
 
 
 class ProcessIsShared(BaseException):
-    """A handler was about to change the working directory beside other events. It runs again in another process. This
-    is no ``Exception``, so that the handler does not take it for an error of its own."""
+    """A handler was about to change its process beside other events. It runs again in another process. This is no
+    ``Exception``, so that the handler does not take it for an error of its own."""
 
 
 def advice() -> str:
@@ -36,69 +29,99 @@ def advice() -> str:
     return own_process(assignment.traits for assignment in registry.assignments().values())
 
 
-def hazards() -> list[str]:
-    """Returns a warning for each use of process-wide state that raises no error on a thread."""
-    warnings = []
-    if "matplotlib.pyplot" in sys.modules:
-        warnings.append(PYPLOT)
-    if callable(signal.getsignal(signal.SIGALRM)):
-        warnings.append(ALARM)
-    return warnings
+class ProcessGuard:
+    """Keeps the handlers of these ``queues`` from changing the working directory, using pyplot's current figure or
+    setting an alarm beside other events.
 
-
-class WorkingDirectory:
-    """Keeps the handlers of these ``queues`` from changing the working directory under other events.
-
-    ``claim_process`` is called with the handler's queue before the change. It returns whether the handler has the
-    process to itself from then on. If it has not, ``os.chdir`` raises ``ProcessIsShared`` and changes nothing. A
-    thread that belongs to no known event is not stopped, and ``warn`` is called instead."""
+    ``claim_process`` is called with the handler's queue before such a call, and with whether the handler is on a
+    suitable thread. It returns whether the handler may go on, with the process to itself. Otherwise the call raises
+    ``ProcessIsShared`` and changes nothing. A thread that belongs to no known event is not stopped, and ``warn`` is
+    called instead."""
 
     def __init__(
-        self, queues: Container[str], claim_process: Callable[[str], bool], warn: Callable[[str], None]
+        self, queues: Container[str], claim_process: Callable[[str, bool], bool], warn: Callable[[str], None]
     ) -> None:
         self._warn = warn
         self._queues = queues
         self._claim_process = claim_process
         self._pid = os.getpid()
-        self._original: str | None = None
+        self._directory: str | None = None
 
-    def guard(self) -> None:
-        """Watches ``os.chdir`` and ``os.fchdir`` for the rest of the process's life."""
-        before_change = self._before_change
-
-        # Python calls this for every audit event, and ``id`` raises one. A closure is the quickest callable.
-        def hook(event: str, arguments: tuple[Any, ...]) -> None:
-            if event == "os.chdir":
-                before_change(arguments[0])
-
-        add_audit_hook(hook)
-
-    def _before_change(self, target: Any) -> None:
-        if os.getpid() != self._pid or target is self._original or not _is_other_directory(target):
-            return
+    def claim(self, function: str, *, can_stay: bool = True) -> bool:
+        """Claims the process for the running handler, which is about to call ``function``. Returns False if the
+        caller is none of the guarded handlers."""
+        if os.getpid() != self._pid:
+            return False
         attempt = running.get()
         if attempt is None:
-            self._warn(STRAY_CHDIR)
-            return
+            self._warn(
+                f"a thread that a job has started uses {function}, which affects the other jobs in its process"
+            )
+            return False
         if attempt.queue not in self._queues:
-            return
-        if not self._claim_process(attempt.queue):
-            raise ProcessIsShared("os.chdir would change the working directory of other jobs too")
-        if self._original is None:
+            return False
+        if not self._claim_process(attempt.queue, can_stay):
+            raise ProcessIsShared(f"{function} would affect the other jobs in this process")
+        return True
+
+    def before_chdir(self, path: Any = None, fd: Any = None) -> None:
+        if _is_other_directory(fd if path is None else path) and self.claim("os.chdir") and self._directory is None:
             with suppress(OSError):  # it has been deleted
-                self._original = str(Path.cwd())
+                self._directory = str(Path.cwd())
 
-    def restore(self) -> None:
+    def before_alarm(self, seconds: float) -> None:
+        if seconds:  # Python handles the signal on the main thread, so only a job there can be interrupted by it.
+            self.claim("signal.alarm", can_stay=threading.current_thread() is threading.main_thread())
+
+    def before_timer(self, which: int, seconds: float, interval: float = 0.0) -> None:
+        if which == signal.ITIMER_REAL:
+            self.before_alarm(seconds)
+
+    def before_figure(self, /, *_: Any, **__: Any) -> None:
+        self.claim("matplotlib.pyplot")
+
+    def restore_directory(self) -> None:
         """Undoes the changes of the event that has just ended."""
-        if self._original is not None:
+        if self._directory is not None:
             with suppress(OSError):
-                os.chdir(self._original)
-            self._original = None
+                _unguarded_chdir(self._directory)
+            self._directory = None
 
 
-def add_audit_hook(hook: Callable[[str, tuple[Any, ...]], None]) -> None:
-    """The simulation replaces this function, because a hook cannot be removed."""
-    sys.addaudithook(hook)
+def activate(guard: ProcessGuard) -> None:
+    """Has the wrapped functions call this guard for the rest of the process's life."""
+    global _guard
+    _guard = guard
+
+
+def wrap_functions() -> None:
+    """Wraps the functions that ``ProcessGuard`` watches. Call it before the application can import their names. An
+    audit hook would see ``os.chdir`` too, but it slows down much other code, such as ``copy.deepcopy``."""
+    _wrap(os, "chdir", ProcessGuard.before_chdir)
+    _wrap(os, "fchdir", ProcessGuard.before_chdir)
+    _wrap(signal, "alarm", ProcessGuard.before_alarm)
+    _wrap(signal, "setitimer", ProcessGuard.before_timer)
+    if _unguarded_chdir in os.supports_fd:
+        os.supports_fd.add(os.chdir)
+    after_import("matplotlib.pyplot", _wrap_pyplot)
+
+
+def _wrap_pyplot(pyplot: ModuleType) -> None:
+    for name in ("figure", "gcf"):  # Its other functions get their figure from these two.
+        _wrap(pyplot, name, ProcessGuard.before_figure)
+
+
+def _wrap(module: ModuleType, name: str, before: Callable[..., None]) -> None:
+    function = getattr(module, name)
+
+    @wraps(function)
+    def guarded(*arguments: Any, **keywords: Any) -> Any:
+        if _guard is not None:
+            before(_guard, *arguments, **keywords)
+        return function(*arguments, **keywords)
+
+    guarded.__module__ = module.__name__  # pickle looks for it there
+    setattr(module, name, guarded)
 
 
 def _is_other_directory(target: Any) -> bool:

@@ -18,6 +18,8 @@ from postroom.base.wire.headers import name_of
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.steps import StepReport
 
+from . import stop_signal
+
 
 class BufferedOutput(Protocol):
     """What a handler has passed to ``write_output``. It is flushed before the result, and closed after a failure."""
@@ -72,9 +74,11 @@ class Attempt(Struct, eq=False):
         return RetryRule(self.max_attempts).with_defaults(self.failed_step_retries)
 
     def is_excused(self, error: BaseException) -> bool:
-        """Returns whether the consumer counts no attempt for this failure, because it is a timeout on a blocked event
-        loop. Ask before you store a failure as final. The answer binds the consumer, which might otherwise notice the
-        blocked loop a moment later."""
+        """Returns whether the consumer counts no attempt for this failure, because a signal has stopped all processes
+        of the worker, or because it is a timeout on a blocked event loop. Ask before you store a failure as final.
+        The answer binds the consumer, which might otherwise notice the blocked loop a moment later."""
+        if stop_signal.has_caused(error, self.started, self.is_stopping):
+            return True
         if self.is_timeout_counted or not is_caused_by_timeout(error, self.interruption()):
             return False
         self.is_timeout_counted = not self.was_loop_blocked()

@@ -220,8 +220,9 @@ class ExecutorPool:
         if isinstance(message, Failed):
             self._costs.note_failure(message.queue, message.seconds)
         match message:
-            case Failed() if executor.may_lack_main_thread(message) and not self.must_keep(message.queue):
-                self._move_to_main_thread(executor, message)
+            case Failed() if executor.lacked_main_thread(message) and not self.must_keep(message.queue):
+                self._separation.isolate(executor, message.queue, self._size)
+                self._run_again(executor, message, "it did not have the main thread")
             case Failed(is_excusable=True) if executor.workload.is_excused(message.places[0]):
                 self._run_again(executor, message, "another queue may have blocked its event loop")
             case Failed(kind=FailureKind.CANCELLED) if _is_overdue(executor, message):
@@ -349,15 +350,6 @@ class ExecutorPool:
             for name in moves:
                 if executor.workload.load.get(name):
                     executor.send(Recall(name))
-
-    def _move_to_main_thread(self, executor: ExecutorProcess, failure: Failed) -> None:
-        """Isolates the failed event's queue, because its handler seems to need the main thread. If that need is
-        certain, the event runs again and no attempt is counted. Otherwise it fails like any other."""
-        self._separation.isolate(executor, failure.queue, self._size)
-        if not failure.needs_main_thread:
-            self._handle_outcome(executor, failure)
-            return
-        self._run_again(executor, failure, "it did not have the main thread")
 
     def _run_again(self, executor: ExecutorProcess, failure: Failed, reason: str) -> None:
         events = executor.workload.take(failure.places)

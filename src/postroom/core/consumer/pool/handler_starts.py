@@ -84,7 +84,7 @@ class HandlerStarts:
         """Moves the queues whose handlers cannot start to other pools, and has the executor serve the rest. Ends the
         executor if no queue remains, or if it is the quarantine executor."""
         reasons = {name: reason for name, reason in message.reasons.items() if name in self._pool.names}
-        main_thread_names = [name for name in reasons if name in message.may_need_main_thread]
+        main_thread_names = [name for name in reasons if name in message.need_main_thread]
         if not executor.is_quarantine and len(reasons) != len(self._pool.names):
             moves = {name: Move(MoveReason.CANNOT_START, error) for name, error in reasons.items()}
             for name in main_thread_names:

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from msgspec import ValidationError
 
-from postroom.base.policy.verdict import FailureKind
 from postroom.base.system.child_processes import python_command
 from postroom.core.executor.protocol import (
     SOFT_LIMIT,
@@ -110,13 +109,10 @@ class ExecutorProcess:
     def accepts_events(self) -> bool:
         return self.ready and not self.stopping
 
-    def may_lack_main_thread(self, failure: Failed) -> bool:
-        """Returns whether a handler may have failed in this executor because it did not run on the main thread."""
-        if not self.shares_threads or self.is_quarantine or failure.kind != FailureKind.FAILED:
-            return False
-        if failure.queue in self.workload.exclusive_queues:
-            return False
-        return failure.needs_main_thread or failure.may_need_main_thread
+    def lacked_main_thread(self, failure: Failed) -> bool:
+        """Returns whether a handler has failed because it shared this executor, or did not run on its main thread."""
+        is_shared = self.shares_threads and not self.is_quarantine
+        return failure.needs_main_thread and is_shared and failure.queue not in self.workload.exclusive_queues
 
     def serve(
         self,

@@ -79,7 +79,7 @@ class JobMeasurements:
 
     def record_outcome(self, outcome: Done | Failed, held_slots: int) -> None:
         """Counts jobs that have ended while the queue held so many slots."""
-        if isinstance(outcome, Failed) and held_slots > 1 and "database is locked" in outcome.error:
+        if isinstance(outcome, Failed) and held_slots > 1 and outcome.is_lock_conflict:
             self.has_lock_conflicts = True
         jobs = len(outcome.places)
         self.has_ended = True
