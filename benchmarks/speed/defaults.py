@@ -31,7 +31,6 @@ APP = "benchmarks.apps.defaults"
 CEILING = 256
 
 WORKER = f"postroom worker --app {APP}"
-PROCESS_QUEUE = f"postroom process_queue --all --app {APP}"
 PEERS = {
     "celery": f"celery -A {APP} worker",
     "dramatiq": f"dramatiq {APP}",
@@ -92,7 +91,7 @@ def run(short: bool = False, row: str | None = None) -> Result:
             if row not in (None, name):
                 continue
             if load is None:
-                _compare_idle(result, node)
+                _measure_idle(result, node)
             elif short:
                 result.at_least(f"{name}_rate", _play(node, WORKER, load, 3.0).rate(3.0), 1)
             else:
@@ -225,10 +224,8 @@ def _runs(here: Scene) -> list[tuple[float, float]]:
     return [(float(began), float(ended)) for began, ended in map(str.split, here.effects())]
 
 
-def _compare_idle(result: Result, node: RabbitNode) -> None:
-    worker, process_queue = (_idle_memory(node, command) for command in (WORKER, PROCESS_QUEUE))
-    result.note(idle={"postroom": rounded({"mb": worker}), "process_queue": rounded({"mb": process_queue})})
-    result.aim_at_most("idle_to_process_queue", worker / process_queue, 1.0)
+def _measure_idle(result: Result, node: RabbitNode) -> None:
+    result.note(idle={"postroom": rounded({"mb": _idle_memory(node, WORKER)})})
 
 
 def _idle_memory(node: RabbitNode, command: str) -> float:

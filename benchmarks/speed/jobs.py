@@ -41,7 +41,8 @@ CONCURRENCY = 50
 """With 100, even the requests without a queue reach less than the goal on two cores."""
 QUEUES, PROCESSES, ASYNC_QUEUES = 14, 4, 12
 
-PROCESS_QUEUE = "django process_queue --all"
+WORKER = "django postroom worker"
+SERIAL_WORKER = f"{WORKER} --processes 1"
 CELERY = "celery -A benchmarks.apps.orders.celery worker"
 KEPT = {"CONN_MAX_AGE": None}
 
@@ -49,7 +50,7 @@ KEPT = {"CONN_MAX_AGE": None}
 def _postroom(queues: dict[str, tuple[str, dict[str, Any]]], flags: str = "") -> Contender:
     """``queues`` has each queue's function in ``benchmarks.apps.orders.workers``, and its options."""
     settings = {"INSTALLED_APPS": ["postroom.django"], "QUEUES": queues}
-    return Contender("postroom", f"{PROCESS_QUEUE} {flags}", settings)
+    return Contender("postroom", f"{WORKER} {flags}", settings)
 
 
 def _backend(path: str, *apps: str, **options: Any) -> dict[str, Any]:
@@ -66,8 +67,8 @@ OURS = {
     "loop once": Contender("loop", settings={"LOOP": "once"}),
     "postroom once": _postroom({"orders": ("work", {"once": True})}),
     "loop with results": Contender("loop", settings={"LOOP": "results"}),
-    "postroom tasks": Contender("tasks", PROCESS_QUEUE, _backend(*_TASKS)),
-    "postroom tasks without results": Contender("tasks", PROCESS_QUEUE, _backend(*_TASKS, keep_results=0)),
+    "postroom tasks": Contender("tasks", SERIAL_WORKER, _backend(*_TASKS)),
+    "postroom tasks without results": Contender("tasks", SERIAL_WORKER, _backend(*_TASKS, keep_results=0)),
 }
 GOALS = {
     "postroom_to_loop": ("postroom", "loop with a reset", 0.95),
@@ -214,7 +215,7 @@ def _size(result: Result, project: Project, stack: ExitStack, peers: list[str], 
     queues = {f"queue{number}": ("occupy", {}) for number in range(QUEUES)}
     managed = _postroom(queues, f"--processes {PROCESSES}")
     # Celery's own command is compared with ours. With Django's, the first process also imports the settings.
-    own = f"postroom process_queue --app django --all --processes {PROCESSES}"
+    own = f"postroom worker --app django --processes {PROCESSES}"
     contenders = {"postroom": Contender("postroom", own, managed.settings), "postroom by manage.py": managed}
     if "celery" in peers:
         contenders["celery"] = Contender(

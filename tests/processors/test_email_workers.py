@@ -140,7 +140,6 @@ def site(tmp_path):
         ("worker", "EMAIL_QUEUE_BACKEND = 'shop.backends.Unshared'", 16),
         ("worker", "EMAIL_QUEUE_CONNECTIONS = 4", 4),
         ("worker", "EMAIL_QUEUE_CONNECTIONS = 1", 1),
-        ("process_queue --all", "", 1),
     ],
 )
 def test_a_mailing_reuses_its_connections_and_then_closes_them(site, command, setting, connections):
@@ -278,12 +277,13 @@ def test_a_wrong_password_is_probed_by_single_mails_and_listed_as_a_problem(site
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("command", "count"), [("worker", 300), ("process_queue --all", 60)])
-def test_a_mail_that_alone_gets_a_reply_about_the_account_is_retried_alone(site, command, count):
+@pytest.mark.parametrize(("connections", "count"), [(16, 300), (1, 60)])
+def test_a_mail_that_alone_gets_a_reply_about_the_account_is_retried_alone(site, connections, count):
+    site.configure(f"EMAIL_QUEUE_CONNECTIONS = {connections}")
     refusal = "554 5.7.1 Relay access denied"
     site.server.fault = lambda stage, mail: refusal if mail.rcpt_tos == ["odd@example.org"] else ""
     site.run(f"mail.send_mail('Hi', '', None, ['odd@example.org'])\n{LOOP.format(count)}")
-    site.start(*command.split())
+    site.start("worker")
     site.wait_for(count)
     eventually(lambda: "attempt 1 failed" in "".join(site.workers[0].written()), timeout=STARTUP_TIMEOUT)
 

@@ -134,7 +134,8 @@ def test_a_running_batch_cannot_be_cancelled(simulated: SimulatedStage) -> None:
 
 
 def test_a_cancelled_job_that_ends_after_its_hard_limit_is_not_logged_as_killed(simulated: SimulatedStage) -> None:
-    late, _ = simulated.publish("threads", {"do": "wait", "seconds": 15}, {"do": "wait", "seconds": 25})
+    # The first event gets the main thread, where a signal would interrupt its wait.
+    _, late = simulated.publish("threads", {"do": "wait", "seconds": 25}, {"do": "wait", "seconds": 15})
     simulated.consumer("--queue", "threads", "--kill-after", "1")
     simulated.until(lambda: len(simulated.ns("begin")) == 2)
     assert simulated.broker.cancel("threads", late, running=True)

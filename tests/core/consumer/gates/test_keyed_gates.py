@@ -13,12 +13,12 @@ SLOW = 0.9
 """A job that occupies its slot for a while, but too briefly for the worker to give back those behind it."""
 
 
-def start_worker(simulated, name):
+def start_worker(simulated, name, *flags):
     """Returns a job, its runs and its worker, once the worker has learned that the job is quick."""
     app = importlib.import_module(APP)
     job = getattr(app, name)
     job.enqueue_many([(key, QUICK) for key in range(100, 120)])
-    worker = simulated.consumer("--queue", name, app=APP)
+    worker = simulated.consumer("--queue", name, *flags, app=APP)
     simulated.until(lambda: len(app.runs) == 20 and simulated.empty(name))
     app.runs.clear()
     return job, app.runs, worker
@@ -66,7 +66,7 @@ def test_a_job_that_was_sent_ahead_obeys_lowered_limits(simulated, limits, least
 
 
 def test_the_only_jobs_that_may_start_get_a_slot_each(simulated):
-    job, runs, _ = start_worker(simulated, "in_processes")
+    job, runs, _ = start_worker(simulated, "in_processes", "--processes", "2")
     job.enqueue_many([(1, 0.1), (2, 0.1)] * 4)
     simulated.until(lambda: len(runs) == 8)
     (_, _, first_end), (_, second_start, _) = runs[:2]

@@ -463,12 +463,11 @@ def test_a_worker_logs_its_resources_at_the_start(simulated):
     assert re.search(r"has 2 cores, 8\d\d MB free and database connections for 12 jobs", simulated.log())
 
 
-def test_process_queue_still_runs_one_job_at_a_time(simulated):
-    backlog(simulated, "waits", 20)
-    simulated.consumer("--all", app=APP)
+def test_process_queue_starts_the_same_worker(simulated):
+    backlog(simulated, "waits", 100)
+    simulated.consumer("--all", "--max-concurrency", "5", app=APP)
     time.sleep(4)
-    assert most_at_once(simulated) == 1
-    assert "start postroom worker instead" in bottleneck(simulated, "waits")
+    assert most_at_once(simulated) == 5
 
 
 def test_flags_give_a_worker_a_fixed_size(simulated):
