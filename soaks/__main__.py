@@ -22,7 +22,7 @@ SOAKS = {
     "poison-neighbours": "publishes events that kill or hang their executor among a thousand good ones",
     "hostile-workers": "workers that fork, exit, hang, close or cancel what is not theirs, among 5,000 good events",
     "rubbish-in": "sends random bytes and JSON of the wrong type to a typed queue",
-    "releases": "upgrades from releases, and runs their programs (rows: upgrade, keys, formats, values, programs)",
+    "releases": "upgrades from releases, and finishes what they have stored (rows: upgrade, formats, values)",
     "reload": "saves the code 50 times under steady load, in postroom run --reload",
     "shared-rate": "checks that two jobs on one queue keep its rate together, with two consumers",
     "activity": "counts 100,000 repeated and unordered events of page views while the workers are killed",

@@ -1,0 +1,45 @@
+"""The work that reaches Postroom through the interfaces of Django and Celery."""
+
+from collections.abc import Sequence
+
+import django
+from django.core.mail import EmailMessage
+from django.core.mail.backends.base import BaseEmailBackend
+
+from . import RELEASE, note
+
+if django.VERSION >= (6, 0):
+    from django.tasks import task
+else:
+    from django_tasks import task
+
+
+@task
+def django_task(effect: str) -> str:
+    note(effect)
+    return f"result of {effect}"
+
+
+if RELEASE >= 8:
+
+    @task(backend="separate")
+    def separate_task(effect: str) -> None:
+        note(effect)
+
+
+if RELEASE >= 3:
+    from celery import Celery
+
+    celery = Celery("formats", broker="postroom://", backend="postroom://")
+
+    @celery.task
+    def celery_task(effect: str) -> str:
+        note(effect)
+        return f"result of {effect}"
+
+
+class NotingBackend(BaseEmailBackend):
+    def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
+        for message in email_messages:
+            note(str(message.subject))
+        return len(email_messages)
