@@ -9,7 +9,6 @@ import postroom
 PAGE = Path(__file__).resolve().parents[1] / "docs/reference/public-interface.md"
 FOR_USERS = "Modules and names"
 FOR_PROGRAMS = "Names that other programs refer to"
-STARTED = "Modules that a running process starts"
 
 
 def listed(*headings):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import postroom
-from tests.public_interface import FOR_PROGRAMS, FOR_USERS, STARTED, listed
+from tests.public_interface import FOR_PROGRAMS, FOR_USERS, listed
 
 ROOT = Path(__file__).resolve().parents[1]
 PUBLIC = listed(FOR_USERS, FOR_PROGRAMS)
@@ -78,15 +78,6 @@ def test_the_manual_the_examples_and_the_migrations_import_only_public_names(pat
         if name not in PUBLIC.get(module, ()) and f"{module}.{name}" not in PUBLIC
     ]
     assert private == []
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize("module", listed(STARTED))
-def test_a_running_process_can_start_its_children_by_their_old_names(module, tmp_path):
-    """Each of them reads a file descriptor from its first argument."""
-    command = [sys.executable, "-m", module, "no descriptor", "", ""]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False)
-    assert "invalid literal for int() with base 10: 'no descriptor'" in done.stderr
 
 
 @pytest.mark.parametrize("name", sorted(PUBLIC["postroom.queues.signals"]))

@@ -94,12 +94,18 @@ def test_white_space_around_the_secret_does_not_invalidate_tokens():
         token.check(secret, token.issue(secret + "x", 7, []))
 
 
-def test_an_earlier_version_accepts_the_tokens_of_a_secret_with_a_line_end():
+def test_tokens_are_signed_without_a_line_end_and_accepted_with_it():
+    secret = "x" * 32
+    configure(live_secret=f"{secret}\n")
+    issued = token.issue(runtime.settings().live_secret, 7, [])
+    payload = issued.partition(".")[0]
 
-    configure(live_secret="x" * 32 + "\n")
-    payload, _, signature = token.issue(runtime.settings().live_secret, 7, []).partition(".")
-    expected = hmac.digest(b"postroom live token:" + b"x" * 32 + b"\n", payload.encode(), "sha256")
-    assert base64.urlsafe_b64decode(signature + "=") == expected
+    def signed_with(key):
+        signature = hmac.digest(f"postroom live token:{key}".encode(), payload.encode(), "sha256")
+        return f"{payload}.{base64.urlsafe_b64encode(signature).decode().rstrip('=')}"
+
+    assert issued == signed_with(secret)
+    assert token.check(secret, signed_with(f"{secret}\n")).user == "7"
 
 
 URL = "postgresql://app:secret@db1:6543/shop"

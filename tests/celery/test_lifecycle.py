@@ -470,7 +470,7 @@ def test_task_unknown_and_task_rejected_are_sent(local: Project) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"serializer": "pickle"}, {"compression": "gzip"}], ids=str)
-def test_task_received_gets_celerys_request_with_the_attributes_of_a_context(local: Project, options: dict) -> None:
+def test_task_received_gets_celerys_request(local: Project, options: dict) -> None:
     source = """
         app.conf.accept_content = ["json", "pickle"]
 
@@ -483,8 +483,7 @@ def test_task_received_gets_celerys_request_with_the_attributes_of_a_context(loc
             record("types", isinstance(request, Request), request.task.name, request.expires.year, sender.app.main)
             record("request", request.task_id, request.info()["args"], request.message.payload[0])
             record("headers", request.request_dict["tenant"], request.message.headers["tenant"])
-            record("context", request.retries, request.tenant, request.headers["tenant"], request.get("task"))
-            record("canvas", request.callbacks[0]["task"], request.chord, hasattr(request, "absent"))
+            record("canvas", request.request_dict["callbacks"][0]["task"], request.chord)
             request.kwargs["language"] = "de"
             request.request_dict["tenant"] = "changed"
 
@@ -506,8 +505,7 @@ def test_task_received_gets_celerys_request_with_the_attributes_of_a_context(loc
         ["types", True, "tasks.greet", 2100, "tasks"],
         ["request", "it", ["Ada"], ["Ada"]],
         ["headers", "a", "a"],
-        ["context", 0, "a", "a", "tasks.greet"],
-        ["canvas", "tasks.note", None, False],
+        ["canvas", "tasks.note", None],
         ["task", "Ada", "de", "changed"],
         ["linked"],
     ]

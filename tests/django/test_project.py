@@ -318,16 +318,11 @@ def test_a_file_beside_an_installed_program_is_not_abandoned(site: Site) -> None
     (installed / "server.py").write_text("import one")
     (site.data / "one.py").write_text(CONFIGURED + "write.enqueue('8')")
 
-    def run_module(*words: str, status: int = 0, **variables: str) -> str:
-        env = site.env | {"PYTHONPATH": str(installed), **variables}
+    def run_module(*words: str) -> None:
+        env = site.env | {"PYTHONPATH": str(installed)}
         done = subprocess.run([sys.executable, "-m", *words], cwd=site.data, env=env, capture_output=True, text=True)
-        assert done.returncode == status, done.stderr
-        return done.stderr
+        assert done.returncode == 0, done.stderr
 
-    former = installed / "postroom" / "core" / "executor" / "postroom.db"
-    run_module("one", POSTROOM_BROKER=f"sqlite:///{former}")
-    assert f"postroom move --from sqlite:///{former}`" in run_module("postroom", "queues", "--app", "one", status=1)
-    run_module("postroom", "move", "--from", f"sqlite:///{former}", "--app", "one")
     run_module("postroom", "queues", "--app", "one")
     assert (site.data / "postroom.db").exists()
     (installed / "postroom.db").touch()

@@ -188,12 +188,12 @@ def test_an_enqueue_works_in_a_pipeline(site):
     assert stored_by(site, code) == ["in a pipeline"]
 
 
-def test_a_test_counts_four_queries(site):
+def test_a_test_counts_the_one_query_of_production(site):
     code = """
     from django.test import TransactionTestCase
 
     for around in (transaction.atomic, nullcontext):
-        with around(), TransactionTestCase().assertNumQueries(4):
+        with around(), TransactionTestCase().assertNumQueries(1):
             wait.enqueue("counted")
     """
     assert stored_by(site, code) == ["counted"] * 2

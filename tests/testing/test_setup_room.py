@@ -106,19 +106,21 @@ def test_it(session):
     assert notes(tmp_path) == ["fixture", "test"]
 
 
-def test_a_modules_marker_covers_its_fixtures_whose_failed_jobs_only_warn(tmp_path: Path) -> None:
+def test_a_modules_marker_covers_its_fixtures(tmp_path: Path) -> None:
     tests = """
 pytestmark = pytest.mark.postroom_eager
 
 @pytest.fixture(scope="module")
 def user():
-    note.enqueue_many([{"word": "bad"}, {"word": "setup"}])
+    with pytest.raises(ValueError, match="a bad word"):
+        note.enqueue("bad")
+    note.enqueue("setup")
     yield
     note.enqueue("teardown")
 
 def test_it(user): pass
 """
-    assert "ValueError: a bad word" in run_suite(tmp_path, tests)
+    run_suite(tmp_path, tests)
     assert notes(tmp_path) == ["setup", "teardown"]
 
 

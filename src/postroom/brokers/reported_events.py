@@ -16,7 +16,7 @@ STOPPING_TIMEOUT: Final = 0.3
 
 def reported_unfinished(broker: Broker, queue: str) -> UnfinishedEvents:
     """Returns the events that the queue's consumers hold, and the ticks that they have delayed. The others are
-    unknown if events are ready, or if a consumer does not name its own. Raises BrokerError."""
+    unknown if events are ready, or if a consumer does not answer. Raises BrokerError."""
     try:
         figures = broker.figures(queue)
     except MissingQueue:
@@ -40,8 +40,7 @@ def _unfinished(queue: str, figures: Figures, reports: list[ConsumerReport]) -> 
         return UnfinishedEvents(others=RunState.UNFINISHED)  # Any event may be among them, and no new one could run.
     ids = {running.event for report in reports for running in report.running}
     ids.update(event_id for report in reports for event_id in report.unfinished or ())
-    is_known = not figures.ready and _have_all_answered(reports, queue, figures.consumers)
-    if is_known and all(map(_lists_all_events, reports)):
+    if not figures.ready and _have_all_answered(reports, queue, figures.consumers):
         return UnfinishedEvents(frozenset(ids))
     return UnfinishedEvents(frozenset(ids), RunState.UNKNOWN)
 
@@ -72,8 +71,3 @@ def _ask(broker: Broker, consumers: Mapping[str, int]) -> dict[str, list[Consume
 
 def _have_all_answered(reports: list[ConsumerReport], queue: str, consumers: int) -> bool:
     return not consumers or have_all_answered(reports, {queue: consumers})
-
-
-def _lists_all_events(report: ConsumerReport) -> bool:
-    """Returns whether the report lists every event in hand. A consumer of release 0.5 lists only running ones."""
-    return report.unfinished is not None or report.in_hand <= len(report.running)

@@ -29,10 +29,11 @@ def base_dir(given: Mapping[str, object]) -> tuple[Path, list[Path]]:
     path = Path(file).resolve()
     if settings.SETTINGS_MODULE:
         return folder_of_settings(module), [path.parent.parent]
-    return _for_installed_program(path, given) if _is_installed(path) else (path.parent, [])
+    folder = _for_installed_program(path, given) if _is_installed(path) else path.parent
+    return folder, []
 
 
-def _for_installed_program(program: Path, given: Mapping[str, object]) -> tuple[Path, list[Path]]:
+def _for_installed_program(program: Path, given: Mapping[str, object]) -> Path:
     """Returns the folder of the module that sets up Django, for a program such as ``postroom`` or ``gunicorn``.
 
     Release 0.4 and earlier use the program's folder. A project's installed scripts may share a file there, so they
@@ -40,9 +41,8 @@ def _for_installed_program(program: Path, given: Mapping[str, object]) -> tuple[
     caller = _calling_module()
     is_ours = program.is_relative_to(_PACKAGE) or program.name == "postroom"
     if not is_ours and (caller is None or current().configuration.existing_file(given, program.parent)):
-        return program.parent, []
-    folder = Path.cwd() if caller is None else caller.parent
-    return folder, [_scripts(), _PACKAGE, _PACKAGE / "core" / "executor"]
+        return program.parent
+    return Path.cwd() if caller is None else caller.parent
 
 
 def _calling_module() -> Path | None:

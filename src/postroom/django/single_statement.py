@@ -65,8 +65,6 @@ def _has_middleware() -> bool:
 def _has_ordinary_connection(connection: Any) -> bool:
     if connection.alias != DEFAULT_DB_ALIAS or connection.vendor != "postgresql":
         return False
-    if connection.force_debug_cursor:  # assertNumQueries() counts the queries of atomic().
-        return False
     if in_several_transactions():
         return False
     has_autocommit = connection.get_autocommit()  # This opens the connection.

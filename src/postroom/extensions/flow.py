@@ -147,8 +147,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         order_by: It is refused, because a flow is enqueued again whenever it resumes.
         unique_by: It is refused too. To start only one flow for a key, give it a ``job_id``.
         once: True is refused: use ``Run.once`` instead.
-        batch_size: It has no effect on a flow, and the declaration warns of that.
-        batch_seconds: It has no effect either.
+        batch_size: It is refused, because a flow runs no batches.
+        batch_seconds: It is refused too.
 
     Raises:
         DeclarationError: The function cannot be a flow, or an option is invalid.

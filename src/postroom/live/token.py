@@ -34,9 +34,7 @@ MAX_TOKEN_LENGTH: Final = 3900  # leaves room for the cookie's name and attribut
 MAX_JSON: Final = 65_536  # bytes of a payload after decompression
 _BOUND: Final = "~"
 _SECRET_ENDINGS: Final = ("", "\n", "\r\n", "\r", " ")
-"""White space around the secret does not matter. But releases 0.1 and 0.2 include it in the key, and must
-accept new tokens during a deploy. So these usual endings remain in the key that signs, and every process accepts all
-of them."""
+"""Release 0.10 signs with a secret that still has one of these endings, so its tokens are accepted too."""
 
 
 class Claims(Struct, frozen=True):
@@ -99,7 +97,7 @@ def issue(
         scope=scope,
     )
     payload = _text(zlib.compress(msgspec.json.encode(claims), 9))
-    key = secret if secret in _keys(secret) else strip_invisible(secret)
+    key = strip_invisible(secret)
     token = f"{payload}.{_text(_signature(key, payload))}"
     if len(token) > MAX_TOKEN_LENGTH:
         raise PostroomError(
@@ -130,7 +128,8 @@ def check(secret: str, token: str, cookie: Callable[[str], str | None] = lambda 
     payload, _, signature = token.partition(".")
     if not signature or len(token) > MAX_TOKEN_LENGTH or not token.isascii():
         raise BadToken("there is no token" if not token else "the token is damaged")
-    expected = (_signature(key, payload, "bound token" if bound else "token") for key in (secret, *_keys(secret)))
+    keys = (strip_invisible(secret) + ending for ending in _SECRET_ENDINGS)
+    expected = (_signature(key, payload, "bound token" if bound else "token") for key in keys)
     if not any(hmac.compare_digest(_text(candidate), signature) for candidate in expected):
         raise BadToken("the token was not signed with this application's secret")
     try:
@@ -145,10 +144,6 @@ def check(secret: str, token: str, cookie: Callable[[str], str | None] = lambda 
         if not hmac.compare_digest((cookie(name) or "").encode(errors="replace"), value.encode()):
             raise BadToken("the token is valid only together with the cookie of its login")
     return claims
-
-
-def _keys(secret: str) -> list[str]:
-    return [strip_invisible(secret) + ending for ending in _SECRET_ENDINGS]
 
 
 def _signature(secret: str, payload: str, purpose: str = "token") -> bytes:

@@ -127,14 +127,12 @@ class Live:
             deleted = [] if scope else [request.set_cookie(COOKIE, "", path, "Max-Age=0")]
             return plain(403, "You receive no live events.", *deleted)
         since = position()
-        headers = [("Cache-Control", "no-store"), ("Postroom-Position", since)]
+        headers = [("Cache-Control", "no-store")]
         for name, value in grant.cookies(shared=not scope).items():
             headers.append(request.set_cookie(name, value, path, f"Max-Age={LEASE:.0f}"))
         server = {"url": quote(url, "/:[]"), "transport": transport}
-        # Release 0.3 answers with this text, and scripts compare all of it to notice a change of rights.
+        # live.js compares all of this text with that of the previous answer, to notice a change of rights.
         rights = msgspec.json.encode({**server, "user": grant.user, "rights": grant.rights})
-        if MEDIA_TYPE not in request.headers.get("accept", ""):
-            return Response(200, [*headers, ("Content-Type", "application/json")], rights)
         options = grant.options(bound=not _is_from_another_host(request))
         body = msgspec.json.encode({**server, **options, "rights": rights.decode(), "since": since})
         return Response(200, [*headers, ("Content-Type", MEDIA_TYPE)], body)

@@ -12,7 +12,6 @@ from django.db import connections, router
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Model
 
-_LEGACY_FINDER = "postroom.processors.old_names.OldFinder"
 _inspecting_apps = False
 
 
@@ -31,14 +30,11 @@ class ProcessorConfig(AppConfig):
         super().__init__(app_name, app_module)
 
     def ready(self) -> None:
-        """Registers the system check, prefixes table names that clash with the project's, and installs the finder for
-        the static file names of release 0.1."""
+        """Registers the system check, and prefixes table names that clash with the project's."""
         checks.register(check_names, checks.Tags.database)
         for model in self.get_models():
             table = free_table(model._meta.db_table)
             model._meta.db_table = model._meta.original_attrs["db_table"] = table
-        if _LEGACY_FINDER not in settings.STATICFILES_FINDERS:
-            settings.STATICFILES_FINDERS = [*settings.STATICFILES_FINDERS, _LEGACY_FINDER]
 
 
 def _is_label_taken(label: str, app_name: str) -> bool:

@@ -6,9 +6,7 @@ environment nor the settings, and child processes use the real broker.
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from traceback import format_exc
 
-from postroom.base.system.suite_warning import warn
 from postroom.base.system.windows import register_at_fork
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
@@ -37,18 +35,6 @@ def open_setup_room(*, eager: bool | None) -> Iterator[None]:
         runtime.room._close()
 
 
-class _SetupRoom(Room):
-    """Warns of failures instead of raising them. Up to release 0.7, these jobs did not run in the
-    suite, so they may lack mocks that only the tests have."""
-
-    def _drain_eagerly(self) -> None:
-        try:
-            super()._drain_eagerly()
-        except Exception:  # noqa: BLE001
-            warn(f"A job failed that a fixture or a test class enqueued outside a test:\n{format_exc()}")
-            self._drain(raises=False, timeouts=False, is_eager=True)
-
-
 class _SetupRuntime(Runtime):
     """Uses the room's broker, whichever one the settings name."""
 
@@ -56,7 +42,7 @@ class _SetupRuntime(Runtime):
         self.outer = outer
         self._depth: int = outer._depth + 1 if isinstance(outer, _SetupRuntime) else 0
         self._broker = MemoryBroker(f"memory://postroom-setup-{self._depth}")
-        self.room: Room = _SetupRoom(self._broker, ClassTransaction())
+        self.room: Room = Room(self._broker, ClassTransaction())
         if isinstance(outer, _SetupRuntime):
             self.room.eager = outer.room.eager
         shared = outer.configuration, outer.registry, outer.extensions

@@ -5,10 +5,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial, update_wrapper
 from importlib import import_module
-from traceback import format_exc
 from typing import Any
 
-from postroom.base.system.suite_warning import warn
 from postroom.errors import PostroomError
 
 from .application import django_is_used
@@ -77,12 +75,7 @@ class TestTransaction:
             _, callback, robust = callbacks.pop(self._done[alias])
             if isinstance(callback, _TrackedCallback) and callback.has_run:
                 continue
-            try:
-                callback()
-            except Exception:
-                if not robust:
-                    raise
-                log.exception("a callback of on_commit(robust=True) failed")
+            _run_callback(callback, robust=robust)
 
 
 class ClassTransaction:
@@ -98,16 +91,12 @@ class ClassTransaction:
         self._patches.close()
 
     def commit(self) -> None:
-        """Runs this thread's on-commit callbacks, unless it is inside another ``atomic()``. Their exceptions are
-        warnings, because up to release 0.7 they did not run."""
+        """Runs this thread's on-commit callbacks, unless it is inside another ``atomic()``."""
         for _, connection in _in_transaction():
             if connection.needs_rollback or not connection.atomic_blocks[-1]._from_testcase:
                 continue
-            while (callback := self._pop_callback(connection)) is not None:
-                try:
-                    callback()
-                except Exception:  # noqa: BLE001
-                    warn(f"An on_commit callback of a test class failed:\n{format_exc()}")
+            while self._run_next_callback(connection):
+                pass
 
     commit_on_this_thread = commit
 
@@ -117,12 +106,14 @@ class ClassTransaction:
         else:
             type(connection).on_commit(connection, func, robust)
 
-    def _pop_callback(self, connection: Any) -> Callable[[], object] | None:
-        for index, (_, callback, _) in enumerate(connection.run_on_commit):
+    def _run_next_callback(self, connection: Any) -> bool:
+        """Runs the first of this object's callbacks, and returns whether there was one."""
+        for index, (_, callback, robust) in enumerate(connection.run_on_commit):
             if isinstance(callback, _TrackedCallback) and callback.owner is self and not callback.has_run:
                 del connection.run_on_commit[index]
-                return callback
-        return None
+                _run_callback(callback, robust=robust)
+                return True
+        return False
 
 
 class _TrackedCallback:
@@ -147,6 +138,15 @@ class _TrackedCallback:
 
     def __hash__(self) -> int:
         return hash(self._callback)
+
+
+def _run_callback(callback: Callable[[], object], *, robust: bool) -> None:
+    try:
+        callback()
+    except Exception:
+        if not robust:
+            raise
+        log.exception("a callback of on_commit(robust=True) failed")
 
 
 def _replace_on_commit(connection: Any, register: Callable[..., None], patches: ExitStack) -> None:

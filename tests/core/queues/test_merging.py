@@ -1,11 +1,10 @@
 """The options of jobs that share a queue."""
 
-from datetime import timedelta
 from itertools import permutations
 
 import pytest
 
-from postroom import DeclarationError, Queue, Retry, job
+from postroom import Queue, Retry, job
 from postroom.extend import find_assignment
 
 JOBS = {"chart": {"thread_safe": False}, "mail": {"concurrency": 4}, "export": {}}
@@ -39,13 +38,3 @@ def test_a_job_inherits_the_expiry_of_its_queue(postroom, options, expected_runs
     poll.enqueue()
     postroom.drain(raises=False)
     assert len(runs) == expected_runs
-
-
-def test_set_expiry_of_release_0_7_changes_the_default(own_registry):
-    queue = Queue("polls", expires=600)
-    queue.set_expiry(timedelta(minutes=1))
-    assert queue.expires == 60
-    queue.set_expiry(None)
-    assert queue.expires == 0
-    with pytest.raises(DeclarationError, match="expires is -1"):
-        queue.set_expiry(-1)

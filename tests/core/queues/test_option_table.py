@@ -68,12 +68,27 @@ def test_the_consumer_can_decode_each_merged_option(name):
     [
         (assign_queue, {"batch_size": 5}, "batch_size has no effect"),
         (job, {"missed": "all"}, "missed has no effect"),
-        (flow, {"keep_results": 0}, "keep_results is 0 s"),
     ],
 )
 def test_a_released_mistake_loads_with_a_warning(decorator, options, warning, caplog):
     decorator("report", **options)(lambda argument: None)
     assert caplog.text.count(warning) == 1
+
+
+@pytest.mark.parametrize(
+    ("decorator", "name", "value"),
+    [
+        (job, "max_attempts", True),
+        (job, "max_bytes", True),
+        (job, "backoff", False),
+        (flow, "keep_results", 0),
+        (flow, "using", 7),
+        (flow, "batch_size", 5),
+    ],
+)
+def test_a_wrong_value_is_refused(decorator, name, value):
+    with pytest.raises(DeclarationError, match=name):
+        decorator("report", **{name: value})(lambda argument: None)
 
 
 def test_the_backend_for_tasks_takes_every_option_that_a_release_took():

@@ -6,7 +6,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from postroom.brokers.questions import DetailsQuestion
 from postroom.cli.main import main
 from postroom.core.runtime.runtime import override
 from postroom.operate.events.follow import StoryFollower
@@ -74,15 +73,6 @@ def test_a_job_is_followed_to_its_end_with_one_question_per_update(stage, capsys
     stage.open_gate("end")
     stage.until(lambda: follower.update().now.state == "finished")  # It is never unknown on its way to the history.
     assert follower.update().outcome == "succeeded"
-
-
-def test_a_worker_that_does_not_know_the_question_still_shows_its_progress(stage, monkeypatch):
-    monkeypatch.setattr(DetailsQuestion, "how", "unknown to the worker")
-    (job_id,) = stage.publish("rebuild", {"table": "orders"})
-    stage.consumer(app=APP)
-    follower = StoryFollower(stage.broker, "rebuild", job_id, TIMEOUT)
-    stage.until(lambda: (held := follower.update().held) and held.progress and held.execution)
-    assert str(follower.read().describe_call(with_payload=True)) == 'rebuild(table="orders")'
 
 
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)

@@ -136,7 +136,6 @@ class RabbitMQSubscription:
         self._ack_sender.reset(self._acks)
         self._unexamined: list[Delivery] = []  # these wait for ``ReturnNotes``, or behind an event that does
         self._returning: list[Delivery] = []  # ``align`` requeues these
-        self._late: list[int] = []  # suspects that came after the subscription had ended
 
     def lose(self) -> Channel | None:
         """Invalidates all deliveries. Returns the channel, which the caller must close if it is still open."""
@@ -424,17 +423,10 @@ class RabbitMQSubscription:
         return self.form is not None and delivery.tag.returns >= adoption.MAX_RETURNS
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
-        if not self.should_consume:
-            deliveries = self._give_late_back(deliveries)
-        self._session.arrived(deliveries)
-
-    def _give_late_back(self, deliveries: list[Delivery]) -> list[Delivery]:
-        """Requeues events that arrived after unsubscribing, except for suspects, which it returns. The listener
-        replaces those by copies, because release 0.2 and earlier count a redelivery as a crash."""
-        suspects = [delivery for delivery in deliveries if h.is_suspect(delivery.message.headers)]
-        self._late = [tag for tag in self._late if tag in self._acks] + [delivery.tag.number for delivery in suspects]
-        self._session.give_back([delivery for delivery in deliveries if not h.is_suspect(delivery.message.headers)])
-        return suspects
+        if self.should_consume:
+            self._session.arrived(deliveries)
+        else:  # They arrived after unsubscribing.
+            self.give_back(deliveries)
 
     # Settling
 
@@ -519,20 +511,13 @@ class RabbitMQSubscription:
         self._ack_sender.write(channel, float("inf"))
         notes = self._session.return_notes
         try:
-            await self._leave(channel)
+            self.wanted = None
+            await self._change(None)  # see Channel.close
             await notes.note_returned([delivery for delivery in notes.held if delivery.tag.channel is channel])
             self._clear()
             await channel.close()
         except BrokerError:
             return  # the channel is closed anyway
-
-    async def _leave(self, channel: Channel) -> None:
-        """Cancels the AMQP consumers. Then waits until each suspect that was delivered after unsubscribing has been
-        republished as a copy and acknowledged, so that closing the channel does not redeliver it."""
-        self.wanted = None
-        await self._change(None)  # see Channel.close
-        while channel.open and any(tag in self._acks for tag in self._late):
-            await asyncio.sleep(0.005)
 
 
 def may_lack_leader(error: BrokerError, connection: AMQPConnection) -> bool:

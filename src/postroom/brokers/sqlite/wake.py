@@ -7,8 +7,8 @@ The sockets are in a folder beside the database, because processes that share th
 /tmp, as in containers. They may also see that folder at different paths, so they find a socket by its name alone, the
 last part of its address.
 
-The whole address is a path in the user's private folder in /tmp, where release 0.1 looks for sockets. That path
-is a link to the socket, or the socket itself if the database's file system does not support sockets."""
+The whole address is a path in the user's private folder in /tmp. The socket is there if the database's file system
+does not support sockets."""
 
 import contextlib
 import errno
@@ -70,7 +70,6 @@ class WakeSocket:
                 self._bind(_private_folder(), name)
             else:
                 sidecar_files.share(self._file, database)
-                _link(self._file)
             self.address = address
         except OSError as error:
             self.trouble = str(error)
@@ -183,15 +182,6 @@ def _private_folder() -> Path:
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise PermissionError(f"{folder} must be a folder that belongs to this user alone (mode 0700)")
     return folder
-
-
-def _link(file: Path) -> None:
-    """Makes a symbolic link to this socket in the private folder, after removing the dead sockets there. Ignores
-    OSError."""
-    with contextlib.suppress(OSError):
-        private = _private_folder()
-        _sweep(os.fspath(private))
-        (private / file.name).symlink_to(file)
 
 
 def _sweep(folder: str) -> None:

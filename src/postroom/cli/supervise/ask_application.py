@@ -3,13 +3,11 @@
 The application is imported in a process of its own. So the supervisor stays small, and survives broken code.
 """
 
-import os
 import signal
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from postroom.base.settings import describe_app
@@ -75,8 +73,5 @@ def _describe(app: str) -> Application:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C reaches this process too, and must print no traceback.
-    if len(sys.argv) > 2:  # A supervisor of release 0.4 or earlier passes a pipe and the application.
-        os.write(int(sys.argv[1]), msgspec.json.encode(_describe(sys.argv[2])))
-    else:
-        with suppress(OSError):  # The supervisor may have been stopped meanwhile.
-            serve(lambda start: _describe(start.app))
+    with suppress(OSError):  # The supervisor may have been stopped meanwhile.
+        serve(lambda start: _describe(start.app))

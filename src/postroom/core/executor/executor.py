@@ -360,8 +360,6 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         keys=assignment.key_rules,
         companions=assignment.companions,
         policy=current().extensions.policy(queue.name, assignment.extensions),
-        search_by=queue.search_by,
-        keep_details=queue.keep_details,
         jobs={
             name: JobDeclaration(job.route.version, job.route.max_attempts, job.route.backoff, job.route.retry_for)
             for name, job in assignment.jobs.items()

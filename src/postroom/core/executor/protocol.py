@@ -99,8 +99,6 @@ class QueueDeclaration(HandlerOptions, frozen=True, kw_only=True, array_like=Tru
     keys: KeyRules | None = None
     companions: tuple[str, ...] = ()
     policy: QueuePolicy = QueuePolicy()
-    search_by: tuple[str, ...] = ()  # Only release 0.8 and earlier read this field and the next.
-    keep_details: bool = False
     jobs: dict[str, JobDeclaration] | None = None
     tick_headers: Headers = msgspec.field(default_factory=dict)
     role: QueueRole | None = None  # None from an executor of release 0.5 or earlier

@@ -135,13 +135,6 @@ class Route(Generic[P]):
             key.check(payload)
         return route
 
-    def set_expiry(self, expires: float | timedelta | None) -> None:
-        # Release 0.7 has this method. It is not documented, because the option ``expires`` does the same.
-        self.specification = self.specification.replace(
-            **Specification.parse(Api.QUEUE, f"queue {self.label!r}", {"expires": expires}).given
-        )
-        self.expires = self.specification["expires"] or 0.0
-
     @property
     def retry_plan(self) -> RetryPlan:
         return RetryPlan(self.max_attempts, self.backoff, self.retry_for)

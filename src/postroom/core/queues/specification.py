@@ -8,7 +8,6 @@ from msgspec import Struct
 
 from postroom.errors import DeclarationError
 
-from .option_parsers import warn
 from .option_table import DEFAULTS, OPTIONS, Api, Scope
 
 
@@ -31,8 +30,6 @@ class Specification(Struct, frozen=True):
             if reason is None:
                 parser = option.other_parsers.get(api, option.parser)
                 values[name] = value if value is option.default else parser(f"{subject}: {name}", value)
-            elif api in option.ignored_by:
-                warn(f"{subject}: {name} has no effect, because {reason}; leave it out")
             elif value not in (option.default, ""):  # These ask for nothing, and release 0.7 has accepted them.
                 raise DeclarationError(f"{subject} cannot have {name}: {reason}")
         return cls(values)

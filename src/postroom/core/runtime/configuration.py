@@ -189,7 +189,6 @@ class Configuration:
         namespace = settings.namespace or ""
         base = self._broker_folder()
         settings.broker = in_namespace(broker_url(broker, base), namespace)
-        self._warn_of_former_file(base, namespace)
         return settings
 
     def settings_without_broker(self) -> Settings:
@@ -481,23 +480,6 @@ class Configuration:
                 f"this process would use the broker {self._location()}, but the Django project of {name} uses "
                 f"{project._location()}. {advice}"
             )
-
-    def _warn_of_former_file(self, base: str, namespace: str) -> None:
-        """Warns if an SQLite file has the white space after the URL in its name. Releases 0.1 and 0.2
-        created such files."""
-        url = str(next((value for value, _ in self._candidates("broker") if value), ""))
-        if url.startswith("sqlite:///") and url != strip_invisible(url):
-            import warnings
-            from pathlib import Path
-
-            file = Path(base, in_namespace(url, namespace).removeprefix("sqlite:///"))
-            if file.exists():
-                warnings.warn(
-                    f"The white space after the broker's URL is ignored, but jobs may still wait in {str(file)!r}."
-                    " Stop the processes that use this file, rename it and its -wal file to old.db and old.db-wal,"
-                    " and run: postroom move --from sqlite:///old.db",
-                    stacklevel=1,
-                )
 
     def _given(self, name: str) -> tuple[object, str]:
         """Returns the value of a setting and its source. The value is None if no source has one."""

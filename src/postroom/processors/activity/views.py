@@ -15,12 +15,12 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import Count, F, OuterRef, QuerySet, Subquery, Sum
 from django.db.models.functions import Coalesce
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
+from django.shortcuts import render
 from django.utils import translation
 from django.utils.timesince import timesince
 from django.views.decorators.http import require_safe
 
 from postroom.django.toolkit import may_see_payloads, visible_to
-from postroom.processors.old_names import render
 from postroom.processors.pages import local
 from postroom.processors.users import find_users
 
@@ -59,7 +59,7 @@ def report(request: HttpRequest) -> HttpResponse:
         "last_seen": list(person_rows(last_seen()[:MAX_ROWS])) if shows_people else [],
         "gone": list(person_rows(lapsed_users()[:MAX_ROWS])) if shows_people else [],
     }
-    return render(request, "activity/report.html", context)
+    return render(request, "postroom/activity/report.html", context)
 
 
 def _may_see_people(request: HttpRequest) -> bool:
@@ -104,7 +104,7 @@ def person(request: HttpRequest, user: str) -> HttpResponse:
         "pages": _with_bar_widths(pages.order_by("-views", "page")[:MAX_ROWS]),
         "root": urljoin(request.path, "../" * (2 + user.count("/"))),  # a slash in the id adds a level
     }
-    return render(request, "activity/person.html", context)
+    return render(request, "postroom/activity/person.html", context)
 
 
 def _with_bar_widths(pages: Iterable[tuple[str, int]]) -> list[tuple[str, int, float]]:

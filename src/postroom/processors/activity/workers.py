@@ -8,9 +8,9 @@ from django.db import connections, models, router
 
 from postroom import BatchWorker, assign_queue
 from postroom.django.toolkit import atomic_for, on_primary, postroom_database
-from postroom.processors.rows import delete_rows, lock
+from postroom.processors.rows import lock
 
-from .keep import expired, retention_cutoff
+from .keep import retention_cutoff
 from .models import ActiveUser, PageDay, Period, Person, UserActivity, UserActivityInterval
 from .periods import date_of, start_of
 from .queues import Views, user_activity
@@ -25,11 +25,6 @@ Span = tuple[float, float]
 class ActivityWorker(BatchWorker[list[Views]]):
     """Stores page views. With ``once=True``, each batch is a transaction, and an event that is delivered twice is
     counted once."""
-
-    def start(self) -> None:
-        """Deletes one batch of old rows. Tests have no housekeeping, and those for release 0.5 expect this."""
-        for rows in expired():
-            next(delete_rows(rows), None)
 
     def consume_batch(self, events: list[list[Views]]) -> None:
         oldest = retention_cutoff()

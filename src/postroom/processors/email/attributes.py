@@ -129,18 +129,3 @@ def unpack(packed: Any) -> Any:
         codec = _CODECS[name.removeprefix(_TAG_PREFIX)]
         return codec.decode(packed[name])
     return {key: unpack(item) for key, item in packed.items()}
-
-
-def strip_type_tags(packed: Any) -> Any:
-    """Returns a value that ``pack`` has encoded, without its type tags. Workers of release 0.1 do not understand
-    the tags, and read only this form."""
-    if isinstance(packed, list):
-        return [strip_type_tags(item) for item in packed]
-    if not isinstance(packed, dict):
-        return packed
-    name = next(iter(packed), "")
-    if name == f"{_TAG_PREFIX}dict":
-        return {str(strip_type_tags(key)): strip_type_tags(item) for key, item in packed[name]}
-    if name.startswith(_TAG_PREFIX):
-        return strip_type_tags(packed[name])
-    return {key: strip_type_tags(item) for key, item in packed.items()}

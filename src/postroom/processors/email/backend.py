@@ -25,7 +25,7 @@ from postroom.django import toolkit
 from postroom.errors import PostroomError
 from postroom.processors.mailings import is_mailing
 
-from .attributes import extra_attributes, pack, strip_type_tags
+from .attributes import extra_attributes, pack
 from .queues import Mail, OutgoingAttachment, bulk_emails, emails
 from .sending import SMTP, backend_class, create_backend, has_mailers, is_plain_smtp, mailer_alias
 from .smtp import address_of, render_for_smtp
@@ -208,9 +208,7 @@ def _to_payload(message: EmailMessage, mailer: str) -> Mail:
     kind: Any = type(message)
     if _has_custom_rendering(kind) or not isinstance(message.encoding, str | None):
         _, mail.only, mail.whole = render_for_smtp(message)
-    packed = _packed_options(message, mailer)
-    mail.options = {name: strip_type_tags(value) for name, value in packed.items()}
-    mail.typed = {name: value for name, value in packed.items() if value != mail.options[name]}
+    mail.typed = _packed_options(message, mailer)
     if any(isinstance(content, bytes) for content, _ in getattr(message, "alternatives", ())):
         mail.typed["alternatives"] = pack([tuple(pair) for pair in message.alternatives])  # type: ignore[attr-defined]
     return mail

@@ -21,9 +21,9 @@ class OutgoingAttachment:
 class Mail:
     """The fields of Django's EmailMessage. The MIME message is built in the worker, because building it is slow.
 
-    ``options`` holds further attributes of the message, such as ``content_subtype``, as plain JSON. Those whose type
-    JSON would lose are also in ``typed``, encoded by ``attributes.pack``; workers of release 0.1 read only
-    ``options``. ``whole`` is the rendered message, if its class builds it in its own way. ``only``, if not empty,
+    ``typed`` holds further attributes of the message, such as ``content_subtype``, encoded by ``attributes.pack``.
+    Mails that release 0.10 or earlier has stored have some of them in ``options``, as plain JSON.
+    ``whole`` is the rendered message, if its class builds it in its own way. ``only``, if not empty,
     restricts delivery to these recipients. ``mailer`` is the alias to send with, or "" for the default.
     ``is_single`` says that the mail is not part of a mailing, so it gets the next free connection.
     ``is_report`` says that a logging handler has sent it.

@@ -10,12 +10,11 @@ from django.core.exceptions import BadRequest
 from django.core.paginator import Paginator
 from django.db.models import Max, QuerySet
 from django.http import HttpRequest, HttpResponse, QueryDict
-from django.shortcuts import get_object_or_404, redirect
+from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods
 
 from postroom.django.toolkit import may_see_payloads, on_primary, visible_to
-from postroom.processors.old_names import render
 from postroom.processors.pages import local
 
 from .models import ErrorKind, ErrorSample
@@ -48,7 +47,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "rows": [(kind, local(kind.last_seen)) for kind in page],
         "now": str(time.time()),
     }
-    return render(request, "errors/overview.html", context)
+    return render(request, "postroom/errors/overview.html", context)
 
 
 def _hide_messages(user: Any, kinds: list[ErrorKind]) -> None:
@@ -133,4 +132,4 @@ def error(request: HttpRequest, kind: str) -> HttpResponse:
             for exception in (report.exceptions[::-1] if report else ())
         ],
     }
-    return render(request, "errors/error.html", context)
+    return render(request, "postroom/errors/error.html", context)

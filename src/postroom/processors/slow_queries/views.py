@@ -7,13 +7,12 @@ from urllib.parse import urljoin
 import sqlparse
 from django.core.paginator import Paginator
 from django.http import HttpRequest, HttpResponse
-from django.shortcuts import get_object_or_404, redirect
+from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods, require_safe
 from sqlparse.exceptions import SQLParseError
 
 from postroom.django.toolkit import may_see_payloads, on_primary, visible_to
-from postroom.processors.old_names import render
 from postroom.processors.pages import local
 from postroom.processors.users import find_users
 
@@ -36,7 +35,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         (query, _title(query.sql), _format_duration(query.seconds), _format_percentile(query, 95)) for query in page
     ]
     context = {"root": request.path, "repeated": repeated, "page": page, "rows": rows}
-    return render(request, "slow_queries/overview.html", context)
+    return render(request, "postroom/slow_queries/overview.html", context)
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
@@ -63,7 +62,7 @@ def query(request: HttpRequest, kind: str) -> HttpResponse:
         "last_seen": local(slow_query.last_seen),
         "who": find_users([slow_query.user]).get(slow_query.user, slow_query.user) if slow_query.user else "",
     }
-    return render(request, "slow_queries/query.html", context)
+    return render(request, "postroom/slow_queries/query.html", context)
 
 
 def _title(sql: str) -> str:

@@ -170,9 +170,6 @@ def test_an_option_takes_effect_or_the_api_says_why_not(api, name, caplog):
         if name in effect:
             assert effect[name] == EXAMPLES[name]
         assert not caplog.text
-    elif api in OPTIONS[name].ignored_by:
-        assert declare(name) == declare()
-        assert reason in caplog.text
     else:
         with pytest.raises((DeclarationError, InvalidTask), match=re.escape(reason)):
             declare(name)

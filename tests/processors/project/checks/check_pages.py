@@ -10,7 +10,6 @@ from urllib.parse import urldefrag, urljoin
 
 import pytest
 from django.contrib.auth.models import User
-from django.contrib.staticfiles import finders
 from django.http import HttpResponse
 from django.template.loader import render_to_string
 from django.test import Client
@@ -107,13 +106,14 @@ def test_numbers_are_the_same_in_every_language(site: Client, settings: Any, add
 
 @pytest.mark.medium
 def test_the_projects_templates_override_ours_and_do_not_clash(site: Client, settings: Any, tmp_path: Path) -> None:
-    """Those that replace ours do so by the first names too. Others may have the same names."""
     settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path]}]
     templates = {
         "errors/error.html": "SORRY {{ code }}",
-        "errors/overview.html": "{% for error, seen in rows %}OWN {{ error.title }}{% endfor %}",
-        "activity/report.html": '{% extends "activity/report.html" %}{% block title %}OWN{% endblock %}',
-        "activity/person.html": '{% extends "postroom/page.html" %}{% block postroom %}OWN{% endblock %}',
+        "postroom/errors/overview.html": "{% for error, seen in rows %}OWN {{ error.title }}{% endfor %}",
+        "postroom/activity/report.html": (
+            '{% extends "postroom/activity/report.html" %}{% block title %}OWN{% endblock %}'
+        ),
+        "postroom/activity/person.html": '{% extends "postroom/page.html" %}{% block postroom %}OWN{% endblock %}',
         "postroom/slow_queries/query.html": "OWN",
     }
     for name, text in templates.items():
@@ -123,7 +123,6 @@ def test_the_projects_templates_override_ours_and_do_not_clash(site: Client, set
     assert "KeyError" in site.get("/errors/k/").content.decode()
     for address in ("/errors/", "/activity/", "/activity/people/a/b/", "/slow-queries/q/"):
         assert "OWN" in site.get(address).content.decode()
-    assert finders.find("errors/errors.css") == finders.find("postroom/errors/errors.css") is not None
 
 
 def test_endpoints_for_programs_need_no_login(
