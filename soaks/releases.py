@@ -71,7 +71,7 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     consumed(EVENTS)
     result.at_least("old_consumer_has_started", until(lambda: any(installed.glob(LAST_IMPORT)), TIMEOUT), 1)
     has_same_protocol = f"\nPROTOCOL = {PROTOCOL}\n" in (installed / "postroom/core/executor/protocol.py").read_text()
-    # The folders are swapped, because the consumer's search for unimported jobs may be writing bytecode there.
+    # The folders are swapped, because a process of the old worker may be writing bytecode there.
     shutil.copytree(Path(postroom.__file__).parent, here.folder / "new")
     (installed / "postroom").rename(here.folder / "old")
     (here.folder / "new").rename(installed / "postroom")

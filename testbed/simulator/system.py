@@ -31,7 +31,6 @@ from postroom.base.system import (
     process_usage,
     threads,
 )
-from postroom.core.consumer.unimported_search import UnimportedSearch
 from postroom.core.executor import executor, fork, memory_release, report, thread_safety
 from postroom.core.runtime import stop_signal
 
@@ -115,7 +114,6 @@ def install(kernel: Kernel, seed: int) -> None:
             memory_release: {"share_one_heap": _do_nothing},
             disks: {"find_nearly_full_local_disks": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
-            UnimportedSearch: {"start": _do_nothing},  # It reads real files, and decides nothing about events.
             fork: {"obstacle": lambda _: ""},
             report: {"peak": lambda: current().process.memory},
             threads: {"_thread_local": blocking.Local()},

@@ -22,12 +22,11 @@ from postroom.base.system.application_log import restore_own_loggers
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.base.system.threads import patched_by_gevent
 from postroom.core.publish.messages import tick_headers
-from postroom.core.queues import discovery, project, registry, unused_broker
+from postroom.core.queues import discovery, project, registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.detail_rules import detail_rules_of
 from postroom.core.queues.grace import declared_timeouts
 from postroom.core.queues.handler_classes import BatchWorker, Worker
-from postroom.core.queues.search_scope import capture_scope
 from postroom.core.runtime import stop_signal
 from postroom.core.runtime.ending import Interest
 from postroom.core.runtime.extension import Extension
@@ -98,7 +97,6 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
         if start.forks:
             declared.fork_obstacle = _prepare_fork(channel)
         channel.send(declared)
-        declared.search_scope = None  # It is large, and each forked executor would send it again.
     except PostroomError as error:
         channel.send(StartFailed(str(error)))
         return
@@ -272,8 +270,6 @@ def start_up(start: Start) -> Declared:
     declared.database = database_kind()
     for extension in extensions.select(Extension.before_serving):
         extension.before_serving(startup.queues or list(registry.assignments()))
-    if start.finds_unimported:
-        declared.search_scope = capture_scope(start.app)
     if start.is_development:
         declared.source_folders = project.source_folders(settings().base_dir)
     return declared
@@ -301,7 +297,6 @@ def _declare(startup: Startup) -> Declared:
         alerts=configured.alerts,
         project=project.packages(),
         on_buried_headers=sorted(extensions.headers),
-        broker_warning=unused_broker.warning(configured),
         startup=startup,
         release=configured.release or "",
         history=configured.history_options,

@@ -34,7 +34,6 @@ from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
 from postroom.core.history.details import DetailRule
 from postroom.core.queues.options import HandlerKind, HandlerOptions
-from postroom.core.queues.search_scope import SearchScope
 from postroom.core.runtime.extension import QueuePolicy
 
 # Windows has neither signal. It runs no executor, but the system checks and the dashboard import this module.
@@ -57,8 +56,8 @@ and ``StartFailed``."""
 class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
     consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
-    ``queues`` are those that the command names, if it names any. ``finds_unimported`` asks for
-    ``Declared.search_scope``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers."""
+    ``queues`` are those that the command names, if it names any. ``is_development`` asks for
+    ``Declared.source_folders``, and for support of debuggers."""
 
     app: str
     flags: dict[str, str]
@@ -69,7 +68,6 @@ class Start(Struct, tag=1, array_like=True):
     forks: bool = False
     queues: list[str] = []
     pool: PoolFlags = PoolFlags()
-    finds_unimported: bool = False
     is_development: bool = False
 
     def __repr__(self) -> str:
@@ -136,8 +134,7 @@ class Declared(Struct, tag=2, array_like=True):
     An extension must record the ending of an event if its queue is in ``on_buried``, or if it has one of
     ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
     ``on_crash`` an extension wants to know of those that have killed their executor. ``fork_obstacle`` says why the
-    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. ``search_scope`` is
-    the input of the search for unimported jobs."""
+    process cannot be forked safely."""
 
     queues: list[QueueDeclaration]
     broker: str
@@ -155,7 +152,6 @@ class Declared(Struct, tag=2, array_like=True):
     history: HistoryOptions = HistoryOptions()
     has_burial_listeners: bool = False
     database: DatabaseKind = DatabaseKind.NONE
-    search_scope: SearchScope | None = None
     source_folders: list[str] = []
     environment: str | None = None
 
