@@ -11,14 +11,18 @@ entry would remain of a page that is deleted in between, whatever runs the task.
 import json
 import subprocess
 import sys
+from functools import cached_property
 
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, until
 from testbed.waiting import TIMEOUT
 
-QUEUES = ("tasks.default", "tasks.default.high", "tasks.default.low")
 LONGEST = 600.0  # seconds for each step: pip needs the network, and migrations many writes
 START = "import sys; from wagtail.bin.wagtail import main; sys.argv[1:] = ['start', 'site_', sys.argv[1]]; main()"
+LIST_QUEUES = (
+    "import django; django.setup(); from postroom.extend import current; registry = current().registry; "
+    "registry.import_handlers(); print(*registry.queues)"
+)
 
 
 def run(short: bool = False, broker: str = "sqlite") -> Result:
@@ -61,7 +65,7 @@ class _Soak:
         result.at_most("unfinished", not until(self._done, LONGEST), 0)
         (status,) = here.stop([worker])
         result.at_most("bad_exits", status != 0, 0)
-        result.at_most("dead_letters", sum(here.broker().figures(queue).dead for queue in QUEUES), 0)
+        result.at_most("dead_letters", sum(here.broker().figures(queue).dead for queue in self._queues), 0)
         result.at_least("dropped", here.log().count("DoesNotExist: HomePage matching query does not exist."), 1)
         compared = json.loads(self._edit("compare"))
         result.at_least("index_entries", compared["entries"], 2 * pages)
@@ -73,8 +77,12 @@ class _Soak:
     def _worker(self) -> "subprocess.Popen[bytes]":
         return self._here.start("-m", "postroom", "worker", "--app", "django", "--all", **self._environment)
 
+    @cached_property
+    def _queues(self) -> list[str]:
+        return self._do("-c", LIST_QUEUES).split()
+
     def _done(self) -> bool:
-        figures = [self._here.broker().figures(queue) for queue in QUEUES]
+        figures = [self._here.broker().figures(queue) for queue in self._queues]
         return not any(each.ready or each.in_hand or each.delayed for each in figures)
 
     def _edit(self, what: str, *count: int) -> str:

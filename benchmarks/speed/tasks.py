@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from benchmarks.speed.bench import PYTHON, Figures, rounded, rounds, source_of
 from benchmarks.speed.jobs_bench import Project, Site
-from benchmarks.speed.tasks_contenders import NO_BACKEND, PEERS, POSTROOM, RELEASED_POSTROOM, TUNED_PEERS, Backend
+from benchmarks.speed.tasks_contenders import NO_BACKEND, PEERS, POSTROOM, TUNED_PEERS, Backend
 from testbed.processes import tree
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, until
@@ -192,7 +192,7 @@ def _compare_checks(result: Result, project: Project, *, short: bool) -> None:
         environments = {
             "postroom": project.prepare(POSTROOM),
             "django": project.prepare(NO_BACKEND),
-            "release": project.prepare(RELEASED_POSTROOM) | {"PYTHONPATH": f"{source}:{ROOT}"},
+            "release": project.prepare(POSTROOM) | {"PYTHONPATH": f"{source}:{ROOT}"},
         }
         measures = {name: partial(_time_check, project.here, each) for name, each in environments.items()}
         for measure in measures.values():

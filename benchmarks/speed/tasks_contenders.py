@@ -37,9 +37,9 @@ def _backend(path: str, apps: list[str], command: str, **options: Any) -> Backen
     )
 
 
-def _postroom(**options: Any) -> Backend:
+def _postroom() -> Backend:
     apps = ["postroom.django", "postroom.processors.tasks"]
-    return _backend("postroom.processors.tasks.PostroomBackend", apps, "postroom worker", **options)
+    return _backend("postroom.processors.tasks.PostroomBackend", apps, "postroom worker")
 
 
 def _tasks_db(flags: str = "") -> Backend:
@@ -61,8 +61,7 @@ def _vtasks(flags: str = "") -> Backend:
     return replace(backend, stores_results=False)
 
 
-POSTROOM = replace(_postroom(queue_per_task=True), empty_backlog=3000)
-RELEASED_POSTROOM = _postroom()
+POSTROOM = replace(_postroom(), empty_backlog=3000)
 NO_BACKEND = Backend(settings={"APP": APP})
 
 PEERS = {

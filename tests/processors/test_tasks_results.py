@@ -17,7 +17,7 @@ async def count_threads(number):
 """
 OWN_QUEUES = """
 INSTALLED_APPS += ["crawler"]
-TASKS["default"]["OPTIONS"] = {"queue_per_task": True}
+TASKS["default"]["OPTIONS"].clear()
 """
 REFUSALS = """
 import pytest

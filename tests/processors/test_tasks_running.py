@@ -199,8 +199,8 @@ class Shop:
         assert result.returncode == 0, result.stderr
         return result.stdout.strip()
 
-    def start(self) -> None:
-        words = ["-m", "postroom", "worker", "--app", "django", "--grace", "1"]
+    def start(self, *flags: str) -> None:
+        words = ["-m", "postroom", "worker", "--app", "django", "--grace", "1", *flags]
         self.worker = forked.start(words, self.folder, self.env)
 
     def stop(self) -> str:
@@ -225,7 +225,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         print(shop.stop())
 
 
-on_both_queues = pytest.mark.parametrize("options", [{}, {"queue_per_task": True}], ids=["shared", "own"])
+on_both_queues = pytest.mark.parametrize("options", [{"queue_per_task": False}, {}], ids=["shared", "own"])
 
 
 @on_both_queues
@@ -269,7 +269,7 @@ def test_a_shutdown_waits_for_a_task_without_a_timeout(shop: Shop, options: dict
 def test_a_task_on_a_blocked_loop_is_failed_once_and_runs_again_only_if_requeued(
     shop: Shop, error: str, runs: int
 ) -> None:
-    shop.create(queue_per_task=True, max_attempts=1)
+    shop.create(max_attempts=1)
     shop.write("shop/tasks.py", TASKS + UNCOUNTED)
     shop.run(f"tasks.fail_beside_block.enqueue({error!r}); tasks.block.enqueue()")
     words = ["-m", "postroom", "worker", "--app", "django", "--until-empty"]
@@ -284,7 +284,7 @@ def test_a_task_on_a_blocked_loop_is_failed_once_and_runs_again_only_if_requeued
 
 
 def test_a_task_that_starts_again_on_the_main_thread_is_not_failed_before(shop: Shop) -> None:
-    shop.create(queue_per_task=True, max_attempts=1)
+    shop.create(max_attempts=1)
     shop.write("shop/tasks.py", TASKS + UNCOUNTED)
     shop.run("tasks.wait_on_thread.enqueue()")
     shop.start()
@@ -316,7 +316,7 @@ def test_a_cancellation_stops_an_async_task_and_finishes_it_once(shop: Shop, opt
 
 @pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no options")
 def test_waiting_tasks_on_their_own_queue_share_the_loop_and_hold_no_thread(shop: Shop) -> None:
-    shop.create(queue_per_task=True)
+    shop.create()
     shop.write("shop/tasks.py", TASKS.replace("@task", "@task(concurrency=60)"))
     shop.run("for _ in range(60): tasks.wait.enqueue()")
     shop.start()
@@ -333,6 +333,26 @@ def test_an_async_task_keeps_the_thread_that_a_receiver_has_prepared(shop: Shop,
     assert shop.notes("finished", at_least=8) == [["SUCCESSFUL"]] * 8
 
 
+def test_a_new_queue_inherits_the_pause_of_the_shared_one_only_once(shop: Shop) -> None:
+    shop.create(queue_per_task=False)
+    broker = "from postroom.extend import broker; broker()"
+    shop.run(f"tasks.wait.enqueue(); {broker}.pause('tasks.default')")
+    shop.write("settings.py", SETTINGS.format(folder=shop.folder, options={}))
+    shop.run("tasks.fail.enqueue()")
+    shop.start("--queue", "tasks.default")
+    eventually(lambda: shop.run(f"print({broker}.figures('task.shop.tasks.fail').paused)") == "True", shop.worker)
+    eventually(lambda: shop.run(f"print({broker}.figures('task.shop.tasks.fail').consumers)") == "1", shop.worker)
+    shop.stop()
+    assert shop.notes("name", at_least=0) == []
+
+    shop.run(f"{broker}.resume('task.shop.tasks.fail')")
+    shop.start("--queue", "tasks.default")
+    assert shop.notes("name") == ["shop.tasks.fail"]
+    assert shop.notes("queue", at_least=0) == []
+    shop.run(f"{broker}.resume('tasks.default')")
+    assert shop.notes("queue") == ["tasks.default"]
+
+
 def test_enqueued_and_scheduled_tasks_are_named_in_the_log_and_to_monitoring_tools(shop: Shop) -> None:
     shop.create(MONITORING, max_attempts=1)
     task_ids = shop.run(
@@ -341,11 +361,11 @@ def test_enqueued_and_scheduled_tasks_are_named_in_the_log_and_to_monitoring_too
         "print(tasks.fail.enqueue().id, schedule.publish())"
     ).split()
     shop.start()
-    for kind in ("name", "send tasks.default", "process tasks.default", "sentry"):
+    for kind in ("name", "send task.shop.tasks.fail", "process task.shop.tasks.fail", "sentry"):
         assert set(shop.notes(kind, at_least=2)) == {"shop.tasks.fail"}, kind
     log = shop.stop()
     for task_id in task_ids:
-        assert f"tasks.default {task_id} (shop.tasks.fail) about to fail" in log
+        assert f"task.shop.tasks.fail {task_id} (shop.tasks.fail) about to fail" in log
 
 
 @pytest.mark.skipif(find_spec("django_tasks") is None, reason="needs django-tasks")
@@ -370,7 +390,7 @@ def test_the_doctor_warns_of_a_receiver_that_only_the_urlconf_imports(shop: Shop
 
 
 def test_a_log_handler_may_use_the_orm_for_the_start_of_an_async_task(shop: Shop) -> None:
-    shop.create(DATABASE_LOG, queue_per_task=True)
+    shop.create(DATABASE_LOG)
     shop.run("tasks.wait.enqueue()")
     shop.start()
     shop.notes("step")

@@ -14,7 +14,7 @@ if PLAN.api == "django":
     TASKS = {
         "default": {
             "BACKEND": "postroom.processors.tasks.PostroomBackend",
-            "OPTIONS": {"queue_per_task": True, **OPTIONS},
+            "OPTIONS": OPTIONS,
         }
     }
 elif PLAN.api == "mail":

@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 from postroom.base.formatting import pluralize
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -39,6 +40,14 @@ def with_flow_queues(broker: Broker, queue: str) -> list[str]:
     return [queue, signals]
 
 
+def with_task_queues(queue: str) -> list[str]:
+    """Returns ``queue``, followed by the own queues of its tasks if it is a shared queue of Django's tasks."""
+    assignment = registry.assignments().get(queue)
+    if assignment is None or assignment.declared_by is not DeclaredBy.DJANGO_TASKS:
+        return [queue]
+    return [queue, *assignment.companions]
+
+
 def group_names() -> list[str]:
     """Returns the sorted names of the groups that the application declares."""
     return list(declared_groups())
@@ -50,10 +59,10 @@ def queues_named(names: list[str]) -> list[str]:
 
 
 def require_queues(broker: Broker, name: str) -> list[str]:
-    """Returns the queues of the group of this name, or the one queue. Raises UnknownQueue."""
+    """Returns the queues of the group of this name, or the queue with those of its tasks. Raises UnknownQueue."""
     if name not in declared_groups():
         require_queue(broker, name)
-    return queues_named([name])
+    return queues_named(with_task_queues(name))
 
 
 def require_queue(broker: Broker, queue: str) -> None:

@@ -20,7 +20,7 @@ settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{os.environ['STAGE_FOLDER']}/site.db"}},
     POSTROOM={"CELERY": f"{__package__}.tasks:app"},
     TASKS={
-        "default": {"BACKEND": BACKEND, "OPTIONS": {"queue_per_task": True}},
+        "default": {"BACKEND": BACKEND},
         "shared": {"BACKEND": BACKEND},
         "eager": {"BACKEND": "postroom.processors.tasks.EagerBackend"},
     },

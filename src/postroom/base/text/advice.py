@@ -43,7 +43,7 @@ class OptionPlace(StrEnum):
     TASK = "task"
     TASK_BACKEND = "task backend"
     SECOND_TASK_BACKEND = "second task backend"
-    """For tasks that cannot have options, and whose backend refuses them because it has ``queue_per_task``."""
+    """For tasks that cannot have options. On their own backend, a limit would take every task's queue away."""
 
 
 class QueueTraits(Struct, frozen=True, omit_defaults=True):
@@ -75,7 +75,7 @@ _PLACES: Final[dict[str, str]] = {
     OptionPlace.ASSIGN_QUEUE: "in assign_queue",
     OptionPlace.TASK: "on @task",
     OptionPlace.TASK_BACKEND: "in the backend's OPTIONS in the setting TASKS",
-    OptionPlace.SECOND_TASK_BACKEND: "in the OPTIONS of a second backend without queue_per_task",
+    OptionPlace.SECOND_TASK_BACKEND: "in the OPTIONS of a second backend",
 }
 _SETTINGS: Final = (OptionPlace.TASK_BACKEND, OptionPlace.SECOND_TASK_BACKEND)
 _FIXED_SIZES: Final = ("concurrency", "processes")

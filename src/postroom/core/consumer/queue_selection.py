@@ -3,17 +3,20 @@
 import asyncio
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from msgspec import Struct
 
 from postroom.base.system.threads import in_background
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.core.queues.groups import Groups, excluded_queues, expand_groups, groups_of
-from postroom.core.queues.ownership import claim_queues, describe_foreign_queues
+from postroom.core.queues.ownership import Owners, claim_queues, describe_foreign_queues, unclaimed_queues
 from postroom.errors import NAME_THE_FACTORY, BrokerError, DeclarationError, UnknownQueue, did_you_mean, job_is_on
 
 log = logging.getLogger("postroom")
@@ -101,7 +104,7 @@ async def without_foreign_queues(
 ) -> list[QueueDeclaration]:
     """Claims the queues for the project, and returns those that belong to no other one. Raises DeclarationError if
     all of them do. If the broker cannot tell, it returns all, so that this causes no outage."""
-    claim = in_background(partial(claim_queues, broker, [queue.name for queue in queues], project))
+    claim = in_background(partial(_claim, broker, queues, project))
     try:
         owners = await asyncio.wait_for(asyncio.wrap_future(claim), CLAIM_TIMEOUT)
     except (BrokerError, TimeoutError) as error:
@@ -114,6 +117,18 @@ async def without_foreign_queues(
         raise DeclarationError(describe_foreign_queues(owners))
     log.error("%s", describe_foreign_queues(owners))
     return [queue for queue in queues if queue.name not in owners]
+
+
+def _claim(broker: Broker, queues: list[QueueDeclaration], project: list[str]) -> Owners:
+    """Like ``claim_queues``, but the new queue of a Django task first inherits the pause of its shared queue, where
+    the task's calls have waited until now."""
+    for queue in queues:
+        if queue.declared_by is DeclaredBy.DJANGO_TASKS and queue.companions:
+            with suppress(MissingQueue):
+                if broker.figures(queue.name).paused:
+                    for own_queue in unclaimed_queues(broker, queue.companions):
+                        broker.pause(own_queue)
+    return claim_queues(broker, [queue.name for queue in queues], project)
 
 
 def _without_excluded(

@@ -42,6 +42,11 @@ def claim_queues(broker: Broker, queues: Collection[str], project: Collection[st
     return find_foreign_queues(broker, queues, project)
 
 
+def unclaimed_queues(broker: Broker, queues: Collection[str]) -> set[str]:
+    """Returns those of the queues that no worker has served yet. Raises BrokerError."""
+    return set(queues).difference(_read_owners(broker))
+
+
 def adopt_queues(broker: Broker, queues: Collection[str], project: Collection[str]) -> None:
     """Makes the project the only owner of these queues. Raises BrokerError."""
     TypedStream(broker, OWNERS, QueueClaim).append(QueueClaim(list(project), list(queues), is_adoption=True), TIMEOUT)

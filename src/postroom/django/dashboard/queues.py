@@ -18,7 +18,7 @@ from postroom.operate.events.cancel import purge_queue
 from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.periods import Period
-from postroom.operate.queue_names import require_queue
+from postroom.operate.queue_names import require_queue, with_task_queues
 
 from .chart import build_charts, get_period
 from .consumers import MAX_COMPARED, build_consumers_context, build_failure_rows, build_running_context
@@ -132,13 +132,16 @@ def _change_queue(request: HttpRequest, queue: str) -> HttpResponse:
     require_queue(broker, queue)
     if "limits" in request.POST:
         return _change_limits(request, broker, queue)
+    changed_queues = with_task_queues(queue)
     try:
         if "pause" in request.POST:
-            broker.pause(queue)
-            record_action(request, "pause", queue, f"paused {queue}")
+            for name in changed_queues:
+                broker.pause(name)
+                record_action(request, "pause", name, f"paused {name}")
         elif "resume" in request.POST:
-            broker.resume(queue)
-            record_action(request, "resume", queue, f"resumed {queue}")
+            for name in changed_queues:
+                broker.resume(name)
+                record_action(request, "resume", name, f"resumed {name}")
             _await_consumers(broker, queue)
         elif event := request.POST.get("stop"):
             stop_event(request, queue, event)
@@ -146,7 +149,8 @@ def _change_queue(request: HttpRequest, queue: str) -> HttpResponse:
             deleted_count = purge_queue(broker, queue)
             record_action(request, "purge", queue, f"deleted {pluralize(deleted_count)} of {queue}")
     finally:
-        get_monitor().forget(queue)
+        for name in changed_queues:
+            get_monitor().forget(name)
     return redirect("postroom:queue", queue)
 
 

@@ -44,7 +44,7 @@ WHOLE_QUEUE_OPTIONS: Final = (
     "processes",
     "dedicated",
 )
-"""The options that count all tasks of a queue together, and which ``queue_per_task`` would multiply."""
+"""The options that count all tasks of a queue together. A backend with one of them keeps its shared queues."""
 
 TASKS_TAKE_OPTIONS: Final = any(
     parameter.kind is parameter.VAR_KEYWORD for parameter in signature(api.task).parameters.values()
@@ -135,9 +135,9 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
         original = defined_task(self.module_path)
         if original is not None and original.own_queue_options:
             return
-        advice = f'add "queue_per_task": True to the OPTIONS of TASKS[{self.backend!r}]'
-        if any(self.get_backend().options.get(name) for name in WHOLE_QUEUE_OPTIONS):
-            advice = 'move it to a second backend with "queue_per_task": True'
+        advice = f"remove queue_per_task from the OPTIONS of TASKS[{self.backend!r}]"
+        if shared_options := [name for name in WHOLE_QUEUE_OPTIONS if self.get_backend().options.get(name)]:
+            advice = f"move it to a second backend without {', '.join(shared_options)}"
         raise InvalidTask(
             f"task {self.module_path} needs a queue of its own for {', '.join(self.own_queue_options)}: {advice}"
         )

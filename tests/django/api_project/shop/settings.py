@@ -39,6 +39,6 @@ TASKS = {
     "default": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {"backoff": 0}},
     "own": {
         "BACKEND": "postroom.processors.tasks.PostroomBackend",
-        "OPTIONS": {"backoff": 0, "queue_per_task": True},
+        "OPTIONS": {"backoff": 0},
     },
 }

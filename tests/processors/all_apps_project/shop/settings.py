@@ -32,7 +32,7 @@ INBOUND_MAIL_DOMAIN = "reply.example.com"
 PRESENCE_AUDIENCES = "shop.workers.who_sees"
 PUSH_CONTACT = "mailto:ops@example.com"
 TASKS = {
-    "default": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {"queue_per_task": True}},
+    "default": {"BACKEND": "postroom.processors.tasks.PostroomBackend"},
     "one_at_a_time": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {"limit": 1}},
 }
 

@@ -144,7 +144,7 @@ def beside_queue(options):
 
 
 def on_own_queue(options):
-    return Project(options, backend={"queue_per_task": True})
+    return Project(options)
 
 
 def on_backend_with_own_queues(options):
@@ -158,7 +158,7 @@ APIS = {
     "steps": (partial(declare_flow, ".steps"), on_decorator),
     **{kind: (partial(declare_handler, kind), beside_queue) for kind in ("function", "async", "class", "batch")},
     "Zulip": (declare_zulip_class, beside_queue),
-    "task": (declare_task, lambda options: Project(backend=options)),
+    "task": (declare_task, lambda options: Project(backend={"queue_per_task": False, **options})),
     "task with its own queue": (declare_task, on_own_queue),
     "task with its backend's defaults": (declare_task, on_backend_with_own_queues),
     "task outside a tasks module": (partial(declare_task, is_discovered=False), on_backend_with_own_queues),
@@ -173,7 +173,7 @@ PLACES = {
     "on the Queue": ("queue", {"shared queue", "function", "async", "class", "Zulip"}),
     "on @task": ("decorator", {api for api in APIS if api.startswith("task")}),
     "in the backend's OPTIONS in the setting TASKS": ("backend", {api for api in APIS if api.startswith("task")}),
-    "in the OPTIONS of a second backend without queue_per_task": ("second_backend", set(APIS)),
+    "in the OPTIONS of a second backend": ("second_backend", set(APIS)),
     "": ("decorator", {api for api in APIS if not api.startswith("task")}),
 }
 """What each printed place means, and the APIs that have it."""
@@ -294,19 +294,21 @@ def test_the_hint_about_an_option_beside_queue_per_task_can_be_followed(name):
     options = {name: EXAMPLES[name]}
     with override_settings(TASKS={"first": {"BACKEND": BACKEND, "OPTIONS": {"queue_per_task": True, **options}}}):
         (error,) = task_backends["first"].check()
-    assert "a second backend without queue_per_task" in error.hint
-    load(declare_task, replace(on_own_queue({}), second_backend=options))
-    assert ("@task" in error.hint) == TASKS_TAKE_OPTIONS
-    if TASKS_TAKE_OPTIONS:
-        load(declare_task, on_own_queue(options))
+    assert error.hint == "Remove queue_per_task."
+    load(declare_task, Project(backend=options))
 
 
 @pytest.mark.skipif(not TASKS_TAKE_OPTIONS, reason="Django 6.0 passes no options to a task")
-@pytest.mark.parametrize("backend", [{}, {"concurrency": 4}])
-def test_the_error_about_a_task_without_its_own_queue_can_be_followed(backend):
+@pytest.mark.parametrize(
+    ("backend", "advice", "edit"),
+    [
+        ({"queue_per_task": False}, "remove queue_per_task", {"backend": {}}),
+        ({"concurrency": 4}, "move it to a second backend without concurrency", {"second_backend": {}}),
+    ],
+)
+def test_the_error_about_a_task_without_its_own_queue_can_be_followed(backend, advice, edit):
     project = Project({"limit": 2}, backend=backend)
-    with pytest.raises(InvalidTask, match='"queue_per_task": True') as raised:
+    with pytest.raises(InvalidTask, match=advice):
         load(declare_task, project)
-    place = "second_backend" if "second backend" in str(raised.value) else "backend"
-    edited = replace(project, **{place: (getattr(project, place) or {}) | {"queue_per_task": True}})
+    edited = replace(project, **edit)
     assert load(declare_task, edited).keys is not None

@@ -1,4 +1,4 @@
-"""Django's tasks with ``queue_per_task``."""
+"""Django's tasks that have their own queues."""
 
 import django
 import pytest
@@ -12,9 +12,11 @@ from postroom.core.runtime.runtime import broker
 from postroom.django.schedules.models import Schedule
 from postroom.errors import WrongPayload
 from postroom.operate.health.backlog import queues_by_consumer
-from postroom.operate.health.doctor import diagnose_extensions
+from postroom.operate.queue_names import require_queues
 from postroom.processors.tasks import PostroomBackend
 from postroom.processors.tasks.api import InvalidTask
+
+BACKEND = "postroom.processors.tasks.PostroomBackend"
 
 pytestmark = pytest.mark.usefixtures("db", "postroom")
 needs_options = pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options to a task")
@@ -60,7 +62,7 @@ def test_a_cancelled_task_is_finished(postroom):
     assert result.status == "FAILED"
 
 
-def test_a_django_queue_is_a_group_only_with_the_option():
+def test_a_django_queue_is_a_group_only_with_own_queues():
     assert registry.find_assignment("tasks.gpu.high").companions == ("task.shop.tasks.render",)
     groups = declared_groups()
     assert groups["tasks.gpu"] == ["task.shop.tasks.render", "tasks.gpu", "tasks.gpu.high", "tasks.gpu.low"]
@@ -101,8 +103,8 @@ def test_a_key_must_name_a_parameter():
 
 
 @needs_options
-def test_a_limit_needs_the_option_except_on_the_eager_backend():
-    with pytest.raises(InvalidTask, match='for limit: add "queue_per_task": True'):
+def test_a_limit_needs_an_own_queue_except_on_the_eager_backend():
+    with pytest.raises(InvalidTask, match="for limit: remove queue_per_task"):
         tasks.task(backend="shared", limit=1)(tasks.double.func)
     assert tasks.task(backend="eager", limit=1)(tasks.double.func).enqueue(1).return_value == 2
 
@@ -146,18 +148,36 @@ def test_a_schedule_cannot_use_the_queue_of_another_task():
         )
 
 
-def test_doctor_names_the_tasks_that_got_no_queue():
-    (finding,) = [finding for finding in diagnose_extensions(broker()) if finding.about == "tasks"]
-    assert finding.level == "warning"
-    assert "so they share tasks.default: " in finding.what
-    assert "shop.elsewhere.notify" in finding.what
-    assert "shop.tasks." not in finding.what
-    assert not [finding for finding in diagnose_extensions(None) if finding.about == "tasks"]
+@pytest.mark.parametrize(
+    ("options", "queue"),
+    [
+        ({"timeout": 60, "max_attempts": 3, "thread_safe": False}, "task.shop.tasks.double"),
+        ({"limit": None, "dedicated": False}, "task.shop.tasks.double"),
+        ({"queue_per_task": False}, "tasks.default"),
+        ({"limit": 2}, "tasks.default"),
+        ({"rate": "5/s"}, "tasks.default"),
+        ({"total_limit": 2}, "tasks.default"),
+        ({"total_rate": "5/s"}, "tasks.default"),
+        ({"concurrency": 2}, "tasks.default"),
+        ({"max_concurrency": 2}, "tasks.default"),
+        ({"processes": 2}, "tasks.default"),
+        ({"dedicated": True}, "tasks.default"),
+    ],
+)
+def test_only_an_option_for_the_whole_backend_keeps_the_shared_queue(postroom, settings, options, queue):
+    settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": options}}
+    assert tasks.double.get_backend().check() == []
+    tasks.double.enqueue(4)
+    assert len(postroom.published(queue)) == 1
 
 
-def test_a_call_from_before_an_override_without_the_option_still_runs(postroom, settings):
+def test_a_pause_of_a_shared_queue_includes_the_queues_of_its_tasks():
+    assert require_queues(broker(), "tasks.gpu.high") == ["tasks.gpu.high", "task.shop.tasks.render"]
+
+
+def test_a_call_from_before_an_override_with_shared_queues_still_runs(postroom, settings):
     result = tasks.double.enqueue(4)
-    settings.TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend"}}
+    settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"queue_per_task": False}}}
     tasks.double.enqueue(5)
     assert len(postroom.published("tasks.default")) == 1
     assert postroom.drain().done == 2

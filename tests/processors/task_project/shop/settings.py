@@ -22,8 +22,8 @@ TASKS = {
     "default": {
         "BACKEND": "postroom.processors.tasks.PostroomBackend",
         "QUEUES": ["default", "gpu"],
-        "OPTIONS": {"queue_per_task": QUEUE_PER_TASK},
+        "OPTIONS": {} if QUEUE_PER_TASK else {"queue_per_task": False},
     },
-    "shared": {"BACKEND": "postroom.processors.tasks.PostroomBackend"},
+    "shared": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {"queue_per_task": False}},
     "eager": {"BACKEND": "postroom.processors.tasks.EagerBackend"},
 }
