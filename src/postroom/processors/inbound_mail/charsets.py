@@ -7,6 +7,13 @@ import codecs
 import re
 from contextlib import suppress
 
+try:
+    import webencodings
+except ImportError as error:
+    raise ImportError(
+        f"receiving mail needs webencodings: pip install 'postroom[inbound-mail]' ({error})", name=error.name
+    ) from error
+
 _CONTROL_CHARACTERS = {
     code: None for code in (*range(32), *range(0x7F, 0xA0), 0xFEFF, 0xFFFE, 0xFFFF) if chr(code) not in "\t\n"
 }
@@ -22,31 +29,6 @@ _SUPERSETS = {
     "shift_jis": "cp932",
     "tis-620": "cp874",
 }
-_EXTRA_ALIASES = {
-    label: codec
-    for codec, labels in {
-        "big5hkscs": "cn-big5 x-x-big5",
-        "cp874": "dos-874 windows-874",
-        "cp932": "windows-31j",
-        "cp949": "cseuckr csksc56011987 iso-ir-149 ks_c_5601-1989 ksc_5601 windows-949",
-        "euc_jp": "cseucpkdfmtjapanese",
-        "gb18030": "csgb2312 gb_2312 gb_2312-80",
-        "iso8859-15": "csisolatin9",
-        "iso8859-7": "sun_eu_greek",
-        "iso8859-8": "logical visual",
-        "koi8-r": "koi koi8",
-        "koi8-u": "koi8-ru",
-        "mac-cyrillic": "x-mac-ukrainian",
-        "mac-roman": "csmacintosh mac",
-        "utf-16-be": "unicodefffe",
-        "utf-16-le": "csunicode iso-10646-ucs-2 ucs-2 unicode unicodefeff",
-    }.items()
-    for label in labels.split()
-}
-_ISO_8859 = re.compile(r"(?:cs)?iso-?8859-?(\d+)(?:-?[ei])?")
-"""Matches the labels of ISO 8859, including those that Python does not know, such as "iso885915" and
-"iso-8859-8-i"."""
-
 _IGNORED_CODECS = ("punycode", "idna", "unicode_escape", "raw_unicode_escape")  # the first two are slow
 _TRIED_BEFORE_UTF8 = frozenset(
     ("big5hkscs", "cp874", "cp932", "cp949", "cp950", "euc_jp", "gb18030", "hz", "iso2022_kr", "johab", "utf-7")
@@ -87,9 +69,10 @@ def _codec_name(charset: str) -> str:
     """Returns the name of Python's codec for a charset label, or "utf-8" for an unknown one such as
     "unknown-8bit"."""
     label = charset.partition("*")[0].strip(" \t\n\"'").lower()  # RFC 2231 allows a language behind a "*"
-    iso = _ISO_8859.fullmatch(label)
-    alias = f"iso8859-{iso[1]}" if iso else _EXTRA_ALIASES.get(label, label)
-    for name in (alias, label.removeprefix("x-")):
+    names = [label, label.removeprefix("x-")]
+    if label.isascii() and (encoding := webencodings.lookup(label)):
+        names.append(encoding.codec_info.name)
+    for name in names:
         with suppress(LookupError, ValueError):
             codec = codecs.lookup(name).name
             b" ".decode(codec, "replace")  # raises for codecs that are not text encodings
