@@ -164,7 +164,7 @@ async def two_connections(client, url):
 
 
 def connect(url):
-    return connecting.connect(address.parse(url), next(iter(address.passwords(url, None))), "script")
+    return connecting.connect(address.parse(url), address.current_password(url, None), "script")
 
 
 class Client:

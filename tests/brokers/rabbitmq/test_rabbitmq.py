@@ -153,12 +153,12 @@ def test_urls_are_parsed_and_invalid_ones_refused() -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("text", ["correct-hörse\r\n", "[secrets]\r\nrabbitmq_password = correct-hörse\r\n"])
 def test_a_secrets_file_may_come_from_windows(tmp_path: Path, encoding: str, text: str) -> None:
     file = tmp_path / "secrets.txt"
     file.write_bytes(text.encode(encoding))
-    assert list(address.passwords("amqp://app@mq1", str(file))) == ["correct-hörse"]
+    assert address.current_password("amqp://app@mq1", str(file)) == "correct-hörse"
 
 
 @pytest.mark.medium

@@ -24,19 +24,12 @@ class Credentials:
 
     def connect(self, connect: Callable[..., _T]) -> _T:
         """Calls ``connect`` with the credentials as keyword arguments, and returns its result. If the server refuses
-        them, tries the next candidate from the secrets file. Without such a file, asks the application for its
-        current credentials, and tries once more if they differ. Exceptions propagate."""
+        them and there is no secrets file, asks the application for its current credentials, and tries once more if
+        they differ. Exceptions propagate."""
         if self._secrets:
             from postroom.brokers import secrets_file  # most projects have none
 
-            for password in secrets_file.passwords(self._secrets, "postgresql_password"):
-                try:
-                    return connect(password=password)
-                except psycopg.OperationalError as error:
-                    if not _is_refusal(error):
-                        raise
-                    refusal = error
-            raise refusal
+            return connect(password=secrets_file.read_password(self._secrets, "postgresql_password"))
         tried = self._url
         try:
             return connect(**self._credentials(tried))

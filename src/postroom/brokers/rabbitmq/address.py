@@ -1,7 +1,6 @@
 """Parses a broker URL into hosts, virtual host, login and TLS options."""
 
 import ssl
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl, unquote
@@ -115,12 +114,12 @@ def _options(url: str, scheme: str, query: list[tuple[str, str]]) -> tuple[str, 
     return scheme, options
 
 
-def passwords(url: str, secrets: str | None) -> Iterable[str]:
-    """Returns the passwords to try (see ``secrets_file.passwords``): from the secrets file if there is one, else from
-    the URL, else ``guest``. Call it for each connection, so that a changed password takes effect."""
+def current_password(url: str, secrets: str | None) -> str:
+    """Returns the password from the secrets file if there is one, else from the URL, else ``guest``. Call it for each
+    connection, so that a changed password takes effect."""
     if secrets is None:
-        return [split(url).password or "guest"]
-    return secrets_file.passwords(secrets, "rabbitmq_password")
+        return split(url).password or "guest"
+    return secrets_file.read_password(secrets, "rabbitmq_password")
 
 
 def host_and_port(text: str, default_port: int) -> tuple[str, int] | None:

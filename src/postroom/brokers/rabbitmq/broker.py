@@ -49,7 +49,7 @@ from . import (
     unroutable,
 )
 from .amqp.connection import AMQPConnection, Resource
-from .connecting import CannotConnect, NodeCheck, connect
+from .connecting import NodeCheck, connect
 from .control_thread import ControlThread
 from .publisher import RabbitMQPublisher
 from .requests import RabbitMQRequests
@@ -472,17 +472,10 @@ class RabbitMQBroker(Broker):
         return self._request(try_asking)
 
     async def _connect(self, role: str, check_node: NodeCheck | None = None) -> AMQPConnection:
-        for password in address.passwords(self._url, self._secrets):
-            try:
-                connection = await connect(self._address, password, f"{self._name} {role}", check_node)
-            except CannotConnect as error:
-                if not error.permanent:
-                    raise
-                refusal = error
-            else:
-                connection.adopted = self._adopted
-                return connection
-        raise refusal
+        password = address.current_password(self._url, self._secrets)
+        connection = await connect(self._address, password, f"{self._name} {role}", check_node)
+        connection.adopted = self._adopted
+        return connection
 
 
 def _reporting(which: Callable[[Message], bool], on_deleted: DeletedCallback) -> Callable[[Message], bool]:

@@ -16,7 +16,7 @@ from postroom.base.url import masked, masked_url, split
 from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.errors import BrokerError, SettingsError
 
-from .address import Address, host_and_port, passwords, tls_context
+from .address import Address, current_password, host_and_port, tls_context
 from .amqp.names import SEPARATOR, Names
 from .topology import EXCHANGE, marker
 
@@ -56,7 +56,7 @@ class Management:
         self._tls = None if parts.scheme == "http" else address.tls or {}
         self._prefix = f"/{parts.path}".rstrip("/")
         self._user = parts.user or address.user
-        # The URL and the secrets file in which ``passwords`` looks.
+        # The URL and the secrets file in which ``current_password`` looks.
         self._login: tuple[str, str | None] = (url, None) if parts.password else (broker, secrets)
         self._vhost = quote(address.vhost, safe="")
         self._samples: tuple[float, dict[str, QueueSample]] = float("-inf"), {}
@@ -117,19 +117,16 @@ class Management:
         return {name: row for name, row in rows_by_name.items() if name is not None}
 
     def _get(self, path: str) -> Any:
-        for password in passwords(*self._login):
-            connection = self._connection()
-            try:
-                login = base64.b64encode(f"{self._user}:{password}".encode()).decode()
-                connection.request("GET", self._prefix + path, headers={"Authorization": f"Basic {login}"})
-                response = connection.getresponse()
-                body = response.read(MAX_RESPONSE_SIZE + 1)
-            except (OSError, http.client.HTTPException) as error:
-                raise self._error(f"does not answer ({str(error) or type(error).__name__})") from error
-            finally:
-                connection.close()
-            if response.status != 401:
-                break
+        login = base64.b64encode(f"{self._user}:{current_password(*self._login)}".encode()).decode()
+        connection = self._connection()
+        try:
+            connection.request("GET", self._prefix + path, headers={"Authorization": f"Basic {login}"})
+            response = connection.getresponse()
+            body = response.read(MAX_RESPONSE_SIZE + 1)
+        except (OSError, http.client.HTTPException) as error:
+            raise self._error(f"does not answer ({str(error) or type(error).__name__})") from error
+        finally:
+            connection.close()
         if response.status == 404:
             return None
         if response.status in (401, 403):
