@@ -39,6 +39,27 @@ def test_a_dash_publishes_the_lines_of_standard_input(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize(
+    ("encoding", "end", "cause"), [("utf-16", "\r\n", "not UTF-8"), ("utf-8", "\r", "line feed")]
+)
+def test_publish_says_why_it_cannot_read_its_input(tmp_path: Path, encoding: str, end: str, cause: str) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "postroom",
+        "publish",
+        "receipts",
+        "--broker",
+        f"sqlite:///{tmp_path}/postroom.db",
+    ]
+    postroom(tmp_path, "publish receipts {}")
+    refused = subprocess.run(command, input=f"{{}}{end}{{}}{end}".encode(encoding), capture_output=True)
+    assert refused.returncode == 1
+    assert cause in refused.stderr.decode()
+    assert "0 jobs enqueued" in refused.stderr.decode()
+
+
+@pytest.mark.medium
 def test_the_result_of_a_check_passes_through_a_pipe(tmp_path: Path) -> None:
     postroom(tmp_path, "publish receipts {}")
     written = postroom(tmp_path, "check consumers receipts --cron -")
@@ -66,7 +87,7 @@ def test_the_lines_of_the_input_do_not_depend_on_its_pieces(seed):
     text = b"".join(dice.choices([b"{}", b"x" * 20, b" ", b"\n", b"\r", b"\r\n"], k=60))
     source = io.BytesIO(text)
     lines = [line for batch in _read_batches(lambda: source.read(dice.randint(1, 9))) for line in batch]
-    assert lines == [(number, line) for number, line in enumerate(text.splitlines(keepends=True), 1) if line.strip()]
+    assert lines == [(number, line) for number, line in enumerate(text.split(b"\n"), 1) if line.strip()]
 
 
 def test_a_long_line_in_small_pieces_is_refused_quickly():

@@ -48,10 +48,9 @@ def test_publish_streams_lines_and_stops_at_a_bad_one(project: Project) -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\r\n"), ("utf-16", "\r")])
-def test_publish_reads_files_as_other_programs_save_them(local: Project, encoding: str, end: str) -> None:
+def test_publish_reads_files_as_other_programs_save_them(local: Project) -> None:
     """And what is printed is JSON, also if the output has few characters."""
-    (local.folder / "events").write_bytes(f'{{"email": "zoë", "team": 7}}{end}{end}{TEAM_7}'.encode(encoding))
+    (local.folder / "events").write_bytes(f'{{"email": "zoë", "team": 7}}\r\n\r\n{TEAM_7}'.encode("utf-8-sig"))
     command = f"set -e; {sys.executable} -m postroom publish {local.invites} < events\n"
     command += f"{sys.executable} -m postroom peek {local.invites} --json"
     env = {**local.environment, "PYTHONIOENCODING": "ascii"}

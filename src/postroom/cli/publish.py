@@ -9,7 +9,7 @@ headers. That needs the application, and the history must have kept the argument
 
 import os
 import sys
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, getincrementaldecoder
+from codecs import BOM_UTF8
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -31,7 +31,10 @@ from .errors import UsageError
 MAX_LINE_LENGTH = 16 * 1024 * 1024  # bytes
 READ_SIZE = 256 * 1024  # bytes
 SEARCH_TIMEOUT = 10.0  # seconds
-EACH_LINE = "each line is one job (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"
+EACH_LINE = (
+    "each line is one job, and ends with a line feed (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each "
+    "value of a list)"
+)
 UNENCRYPTED = "warning: without --app, no argument is known to be a secret, so none is encrypted"
 
 Lines = list[tuple[int, bytes]]
@@ -124,32 +127,22 @@ def _run_again(args: Any) -> None:
 
 def _read_batches(read: Callable[[], bytes]) -> Iterator[Lines]:
     """Yields the non-blank lines that ``read`` returns, with their numbers, in batches as soon as they arrive, so
-    that a slow writer's events are not held back. Converts UTF-16, and raises PostroomError for an overlong line."""
+    that a slow writer's events are not held back. Raises PostroomError for an overlong line."""
     number = 0
-    partial_line = bytearray()
-    data = read()
-    utf_16 = getincrementaldecoder("utf-16")("replace") if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else None
-    ended = False
-    while not ended:
-        ended = not data
-        if utf_16 is not None:  # PowerShell writes it
-            data = utf_16.decode(data, ended).encode(errors="replace")
-        may_end_line = ended or partial_line.endswith(b"\r") or b"\n" in data or b"\r" in data
-        partial_line += data
-        lines = []
-        if may_end_line:  # Otherwise a long line would be searched again for each piece.
-            lines = bytes(partial_line).splitlines(keepends=True)
-            partial_line.clear()
-        if lines and not ended and not lines[-1].endswith(b"\n"):  # A line that ends in \r may still get its \n.
-            partial_line += lines.pop()
-        texts = (line.removeprefix(BOM_UTF8) for line in lines)  # concatenated files may each have a BOM
-        if batch := [(line_number, text) for line_number, text in enumerate(texts, number + 1) if text.strip()]:
-            yield batch
-        number += len(lines)
-        if len(partial_line) > MAX_LINE_LENGTH:
+    pending = bytearray()
+    while True:
+        data = read()
+        pending += data or b"\n"  # The last line may lack its end.
+        if not data or b"\n" in data:  # Otherwise a long line would be searched again for each piece.
+            *lines, pending = pending.split(b"\n")
+            texts = (bytes(line).removeprefix(BOM_UTF8) for line in lines)
+            if batch := [(line_number, text) for line_number, text in enumerate(texts, number + 1) if text.strip()]:
+                yield batch
+            number += len(lines)
+        if len(pending) > MAX_LINE_LENGTH:
             raise PostroomError(f"line {number + 1} is over {MAX_LINE_LENGTH} bytes: {EACH_LINE}")
-        if not ended:
-            data = read()
+        if not data:
+            return
 
 
 def _publish(route: Route[Any], batch: Lines, args: Any, before: int) -> int:
@@ -161,10 +154,14 @@ def _publish(route: Route[Any], batch: Lines, args: Any, before: int) -> int:
     line_error = ""
     for number, line in batch:
         try:
+            line.decode()
             payload = parse_exactly(line)
             messages.append(message_of(route, content_of_json(route, payload), options))
+        except UnicodeDecodeError:
+            line_error = f"line {number}: not UTF-8: save the input as UTF-8"
+            break
         except BadBody as error:
-            line_error = f"line {number}: not JSON: {error}" + (f"; {EACH_LINE}" if "truncated" in str(error) else "")
+            line_error = f"line {number}: not JSON: {error}; {EACH_LINE}"
             break
         except WrongPayload as error:
             line_error = f"line {number}: {error}" + (f"; {EACH_LINE}" if isinstance(payload, list) else "")
