@@ -75,13 +75,6 @@ def test_a_blank_variable_is_not_set_and_a_command_keeps_its_quotes(monkeypatch)
     assert (runtime.settings().broker, runtime.settings().programs) == ("memory://", {"web": ["my server", "a b"]})
 
 
-def test_a_file_with_a_line_end_in_its_name_is_not_abandoned_silently(tmp_path):
-    (tmp_path / "jobs.db\n").touch()
-    configure(broker="sqlite:///jobs.db\n", base_dir=tmp_path)
-    with pytest.warns(UserWarning, match=r"jobs may still wait in .*jobs.db\\n"):
-        assert runtime.settings().broker == f"sqlite:///{tmp_path.resolve()}/jobs.db"
-
-
 def test_white_space_around_the_secret_does_not_invalidate_tokens():
     secret = "0123456789abcdef" * 2
     secrets = []

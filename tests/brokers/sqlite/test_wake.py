@@ -113,11 +113,11 @@ def test_a_socket_is_made_as_soon_as_it_can_be(
 def test_a_malformed_datagram_does_no_harm(database) -> None:
     with (
         contextlib.closing(wake.WakeSocket(database)) as mine,
-        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other,
+        contextlib.closing(wake.WakeSocket(database)) as other,
     ):
         assert mine.address is not None
         for datagram in (b"?\xff", b"?a\0b\0c\0d\0e\0f", b"\xff", b"7"):
-            other.sendto(datagram, mine.address)
+            other.send(datagram, mine.address)
         queues, asked = mine.receive()
         assert queues == {wake.ANYTHING, 7}
         assert questions.decoded(asked) == []

@@ -712,11 +712,8 @@ async function askForGrant(address, ownHeaders, joining) {
     const response = await fetch(address, { headers, signal, credentials: "include", cache: "no-store", redirect: "manual" });
     if (!response.ok) return response.status >= 500 || [408, 429].includes(response.status) ? undefined : null;
     if (response.headers.get("Content-Type")?.startsWith(GRANT)) return await response.json();
-    // The application's own view, or an earlier release, has set the cookie.
-    const rights = await response.text();
-    if (!joining) return { rights };
-    const grant = { ...JSON.parse(rights), rights, since: response.headers.get("Postroom-Position") };
-    return grant.url ? grant : undefined;
+    // The application's own view has set the cookie.
+    return joining ? undefined : { rights: await response.text() };
   } catch (error) {
     console.warn(`No token for live events came from ${address}. Trying again.`, error);
     return undefined;
