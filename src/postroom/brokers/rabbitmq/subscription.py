@@ -511,13 +511,17 @@ class RabbitMQSubscription:
         self._ack_sender.write(channel, float("inf"))
         notes = self._session.return_notes
         try:
-            self.wanted = None
-            await self._change(None)  # see Channel.close
+            await self._leave(channel)
             await notes.note_returned([delivery for delivery in notes.held if delivery.tag.channel is channel])
             self._clear()
             await channel.close()
         except BrokerError:
             return  # the channel is closed anyway
+
+    async def _leave(self, channel: Channel) -> None:
+        """Cancels the AMQP consumers before the channel is closed (see ``Channel.close``)."""
+        self.wanted = None
+        await self._change(None)
 
 
 def may_lack_leader(error: BrokerError, connection: AMQPConnection) -> bool:
