@@ -120,7 +120,7 @@ def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> N
     )
     site.env["DJANGO_SETTINGS_MODULE"] = "own_first"
     assert (
-        " postroom process_queue --grace=8 --shared"
+        " postroom worker --grace=25 --shared"
         in site.python("-m", "django", "postroom", "deploy", "supervisor", cwd=site.data).stdout
     )
     log = site.data / "log"
@@ -243,7 +243,7 @@ def test_workers_have_all_that_manage_sets_up(site: Site) -> None:
     )
     assert "would not use the settings own_settings" in refused.stderr
     printed = accepted.stdout
-    assert f" {shlex.join(deploy[:4])} process_queue --grace=8 --shared\ndirectory={site.data}\n" in printed
+    assert f" {shlex.join(deploy[:4])} postroom worker --grace=25 --shared\ndirectory={site.data}\n" in printed
     assert " --settings=conf.settings`" in printed
     command = [sys.executable, *admin, "process_queue", "--queue=parts", "--settings=own_settings"]
     with site.running(*command, cwd=site.data) as process:
@@ -489,7 +489,14 @@ def test_deploy_prints_the_projects_commands_and_paths(migrated: Site) -> None:
     printed.read_string(deploy(migrated, "supervisor"))
     program = printed["program:postroom-project-shared"]
     command, folder = shlex.split(program["command"]), Path(program["directory"])
-    assert command[-5:] == [sys.executable, str(PROJECT / "manage.py"), "process_queue", "--grace=8", "--shared"]
+    assert command[-6:] == [
+        sys.executable,
+        str(PROJECT / "manage.py"),
+        "postroom",
+        "worker",
+        "--grace=25",
+        "--shared",
+    ]
     assert folder == migrated.data
     assert program["environment"].startswith('DJANGO_SETTINGS_MODULE="conf.settings"')
     migrated.manage("postroom", "publish", "invites", '{"email": "a@x"}')
