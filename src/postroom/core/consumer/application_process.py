@@ -1,4 +1,4 @@
-"""A process that imports or reads the application, and answers a consumer or a supervisor, which run no user code.
+"""A process that imports the application, and answers a consumer or a supervisor, which run no user code.
 
 Questions and answers travel through a socket, where no other process can read them.
 """
@@ -16,7 +16,6 @@ import msgspec
 
 from postroom.base.system.child_processes import python_command, restore_python_path
 from postroom.core.executor.protocol import Start
-from postroom.core.queues.search_scope import SearchScope
 from postroom.errors import PostroomError
 
 T = TypeVar("T")
@@ -43,7 +42,7 @@ class ApplicationProcess(Generic[T]):
         self._child: _ConnectedProcess | None = None
         self._started_at = 0.0
 
-    def call(self, question: Start | SearchScope, timeout: float) -> T:
+    def call(self, question: Start, timeout: float) -> T:
         """Sends the question to the process, and returns its answer. Raises NoAnswer."""
         if time.monotonic() - self._started_at > self._max_age:
             self.close()
@@ -92,13 +91,13 @@ class ApplicationProcess(Generic[T]):
             connection.close()
 
 
-def serve(answer: Callable[[Any], object], question_type: type[Start | SearchScope] = Start) -> None:
+def serve(answer: Callable[[Any], object]) -> None:
     """Sends the result of ``answer`` for each question, until the consumer closes the socket."""
     descriptor = int(sys.argv[1])
     os.set_inheritable(descriptor, False)
     with socket.socket(fileno=descriptor) as consumer, consumer.makefile("rb") as reader:
         for number, line in enumerate(reader):
-            question = msgspec.json.decode(line, type=question_type)
+            question = msgspec.json.decode(line, type=Start)
             if number == 0:
                 sys.path[:] = question.path
                 restore_python_path()

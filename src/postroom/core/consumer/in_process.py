@@ -22,11 +22,9 @@ from postroom.core.executor.callers_loop import CallersLoop
 from postroom.core.executor.executor import announce_and_log, around_serving, load, start_up
 from postroom.core.executor.housekeeping import Housekeeping
 from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, QueueDeclaration, Start
-from postroom.core.queues.search_scope import capture_scope
 from postroom.core.relay.until_empty import drain_outboxes
 from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import new_broker
-from postroom.errors import DeclarationError, UnknownQueue
 
 from .inline import InlineConsumer
 from .processes.housekeeping_timer import HousekeepingTimer
@@ -34,7 +32,6 @@ from .queue_selection import QueueSelection, select_queues, without_foreign_queu
 from .recording.log import ConsumerLog
 from .recording.metrics import MetricsWriter
 from .reporting.health import HealthPages
-from .unimported_search import UnimportedSearch
 from .until_empty import connect_with_timeout
 
 T = TypeVar("T")
@@ -55,15 +52,7 @@ def run(
     start = Start(app, flags, path=[], foreground=True, queues=queues.named, pool=PoolFlags(processes=1))
     load(start)
     declared = start_up(start)
-    if declared.broker_warning:
-        logging.getLogger("postroom").error("%s", declared.broker_warning)
-    search = UnimportedSearch(capture_scope(app))
-    try:
-        declarations = select_queues(declared, queues)
-    except (DeclarationError, UnknownQueue):
-        search.finish()  # An unimported job may explain the error.
-        raise
-    search.start()
+    declarations = select_queues(declared, queues)
     broker = new_broker(declared.broker, declared.secrets, environment=declared.environment)
     log = ConsumerLog(prints=prints)
     loop = asyncio.new_event_loop()
@@ -115,9 +104,6 @@ def run(
     wait(metrics.finish())
     wait(log.finish())
     handlers_loop.close()
-    if until_empty:
-        search.finish()
-    search.cancel()
     return 1 if problem else 0
 
 

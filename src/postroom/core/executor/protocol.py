@@ -146,7 +146,6 @@ class Declared(Struct, tag=2, array_like=True):
     project: list[str] = []
     on_buried_headers: list[str] = []
     fork_obstacle: str = ""
-    broker_warning: str = ""
     startup: Startup = msgspec.field(default_factory=Startup)
     release: str = ""
     history: HistoryOptions = HistoryOptions()
