@@ -7,7 +7,6 @@ returns the value in its normal form, which it must accept too, or raises Declar
 import math
 import re
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, Final
 
 from postroom.base.policy.controls import RATE_EXAMPLES, parse_rate
@@ -31,28 +30,6 @@ def warn(text: str) -> None:
     import logging  # Every command imports this module, and must start fast.
 
     logging.getLogger("postroom").warning("%s", text)
-
-
-def accept_bools(parser: Parser) -> Parser:
-    """Returns a parser that reads True as 1 and False as 0, for the options where release 0.7 did."""
-
-    def parse(label: str, value: Any) -> Any:
-        return parser(label, int(value) if isinstance(value, bool) else value)
-
-    return parse
-
-
-def only_warn(parser: Parser) -> Parser:
-    """Returns a parser that keeps an invalid value with a warning, for the options that release 0.7 did not check."""
-
-    def parse(label: str, value: Any) -> Any:
-        try:
-            return parser(label, value)
-        except DeclarationError as error:
-            warn(str(error))
-            return in_seconds(value)
-
-    return parse
 
 
 def unchanged(label: str, value: Any) -> Any:
@@ -107,8 +84,7 @@ def backoff(label: str, value: Any) -> Backoff:
         if not value:
             raise _invalid(label, value, "at least one delay, such as [5, 60, 3600]")
         return tuple(delay(f"{label}[{index}]", item, maximum=MAX_DELAY) for index, item in enumerate(value))
-    seconds: float = accept_bools(partial(delay, maximum=MAX_DELAY))(label, value)
-    return seconds
+    return delay(label, value, maximum=MAX_DELAY)
 
 
 def time_limit(label: str, value: Any, *, example: int = 30) -> float | None:

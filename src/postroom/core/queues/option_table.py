@@ -62,7 +62,6 @@ class Option(Struct, frozen=True):
         refusals: The APIs where the option has no meaning, each with the reason. ``refusal`` adds the general ones.
         also_for: The APIs that take the option against their general rule. ``Api.CELERY`` refuses all others, and
             ``Api.TASK`` those that its backend refuses.
-        ignored_by: The APIs that warn instead of refusing, because a release has accepted the option there.
         other_parsers: The APIs that accept other values than ``parser`` does.
         for_steps: Whether the queue of a flow's parallel steps inherits this option of ``Scope.QUEUE``.
         needs_own_queue: Whether a flow publishes its calls of a job that gives this option to the job's own queue.
@@ -77,7 +76,6 @@ class Option(Struct, frozen=True):
     merge: Merge
     refusals: Mapping[Api, str] = {}
     also_for: tuple[Api, ...] = ()
-    ignored_by: tuple[Api, ...] = ()
     other_parsers: Mapping[Api, parse.Parser] = {}
     for_steps: bool = False
     needs_own_queue: bool = True
@@ -120,13 +118,11 @@ _NO_BATCHES: Final = dict.fromkeys(
     (Api.JOB, Api.FLOW, Api.TASK_BACKEND), "only a BatchWorker under @assign_queue runs batches"
 )
 
-_parse_queue_count: Final = parse.accept_bools(parse.count)
 _parse_concurrency: Final = partial(parse.count, maximum=1000)
-_parse_retention: Final = partial(parse.time_limit, example=86_400)
 
 _TABLE: Final = (
     # Retries and timeouts
-    Option("max_attempts", 10, _parse_queue_count, Scope.QUEUE, Merge.INHERIT, for_steps=True),
+    Option("max_attempts", 10, parse.count, Scope.QUEUE, Merge.INHERIT, for_steps=True),
     Option("backoff", 5.0, parse.backoff, Scope.QUEUE, Merge.INHERIT, for_steps=True),
     Option("retry_for", None, parse.waiting_time, Scope.QUEUE, Merge.INHERIT, for_steps=True),
     Option(
@@ -137,15 +133,8 @@ _TABLE: Final = (
         Merge.OWN,
         other_parsers={Api.TASK: partial(parse.retry_rules, drop_wins=True)},
     ),
-    Option("max_crashes", 3, _parse_queue_count, Scope.QUEUE, Merge.QUEUE_ONLY, for_steps=True),
-    Option(
-        "timeout",
-        300.0,
-        parse.time_limit,
-        Scope.HANDLER,
-        Merge.LONGEST,
-        other_parsers={Api.TASK: parse.accept_bools(parse.time_limit)},
-    ),
+    Option("max_crashes", 3, parse.count, Scope.QUEUE, Merge.QUEUE_ONLY, for_steps=True),
+    Option("timeout", 300.0, parse.time_limit, Scope.HANDLER, Merge.LONGEST),
     Option("expires", None, parse.waiting_time, Scope.QUEUE, Merge.INHERIT),
     # Workers and queues
     Option("group", None, parse.group, Scope.HANDLER, Merge.REPEAT),
@@ -171,10 +160,10 @@ _TABLE: Final = (
     ),
     Option("missed", "latest", parse.unchanged, Scope.ASSIGNMENT, Merge.OWN, refusals=_NO_SCHEDULE),
     # Limits and order
-    Option("limit", None, _parse_queue_count, Scope.QUEUE, Merge.QUEUE_ONLY),
+    Option("limit", None, parse.count, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("rate", None, parse.rate, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("limit_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY, refusals=_NO_COMMON_KEY, also_for=(Api.TASK,)),
-    Option("total_limit", None, _parse_queue_count, Scope.QUEUE, Merge.QUEUE_ONLY),
+    Option("total_limit", None, parse.count, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("total_rate", None, parse.rate, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("fair_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY, refusals=_NO_COMMON_KEY, also_for=(Api.TASK,)),
     Option(
@@ -211,15 +200,7 @@ _TABLE: Final = (
             Api.FLOW: "a flow outlasts a transaction, so call its steps by run.once instead",
         },
     ),
-    Option(
-        "using",
-        None,
-        parse.database_alias,
-        Scope.HANDLER,
-        Merge.AGREE_IF_ONCE,
-        refusals=_NO_TRANSACTION,
-        other_parsers={Api.FLOW: parse.only_warn(parse.database_alias)},
-    ),
+    Option("using", None, parse.database_alias, Scope.HANDLER, Merge.AGREE_IF_ONCE, refusals=_NO_TRANSACTION),
     # Concurrency and processes
     Option("max_concurrency", None, _parse_concurrency, Scope.HANDLER, Merge.AGREE),
     Option("concurrency", None, _parse_concurrency, Scope.HANDLER, Merge.AGREE),
@@ -230,42 +211,26 @@ _TABLE: Final = (
     Option("recycle_events", None, parse.count, Scope.HANDLER, Merge.AGREE, also_for=(Api.CELERY,)),
     Option("recycle_memory", None, parse.count, Scope.HANDLER, Merge.AGREE, also_for=(Api.CELERY,)),
     # Batches
+    Option("batch_size", 100, partial(parse.count, maximum=10_000), Scope.HANDLER, Merge.AGREE, refusals=_NO_BATCHES),
     Option(
-        "batch_size",
-        100,
-        partial(parse.count, maximum=10_000),
-        Scope.HANDLER,
-        Merge.AGREE,
-        refusals=_NO_BATCHES,
-        ignored_by=(Api.FLOW,),
-    ),
-    Option(
-        "batch_seconds",
-        1.0,
-        partial(parse.delay, maximum=3600),
-        Scope.HANDLER,
-        Merge.AGREE,
-        refusals=_NO_BATCHES,
-        ignored_by=(Api.FLOW,),
+        "batch_seconds", 1.0, partial(parse.delay, maximum=3600), Scope.HANDLER, Merge.AGREE, refusals=_NO_BATCHES
     ),
     # Arguments
-    Option("version", 1, _parse_queue_count, Scope.QUEUE, Merge.INHERIT, refusals=_NO_VERSION),
+    Option("version", 1, parse.count, Scope.QUEUE, Merge.INHERIT, refusals=_NO_VERSION),
     Option("upgrade", None, parse.upgrade, Scope.QUEUE, Merge.INHERIT, refusals=_NO_VERSION),
-    Option(
-        "max_bytes", 1 << 20, parse.accept_bools(parse.payload_size), Scope.QUEUE, Merge.QUEUE_ONLY, for_steps=True
-    ),
+    Option("max_bytes", 1 << 20, parse.payload_size, Scope.QUEUE, Merge.QUEUE_ONLY, for_steps=True),
     # Results, history and monitoring
     Option(
         "keep_results",
         None,
-        _parse_retention,
+        partial(parse.time_limit, example=86_400),
         Scope.HANDLER,
         Merge.MAXIMUM,
         refusals={
             Api.TASK: "Django asks the backend for results, so give it in the backend's OPTIONS in the setting TASKS"
         },
         # A backend stores its results itself, and 0 turns that off.
-        other_parsers={Api.FLOW: parse.only_warn(_parse_retention), Api.TASK_BACKEND: parse.unchanged},
+        other_parsers={Api.TASK_BACKEND: parse.unchanged},
     ),
     Option(
         "search_by",
