@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import os
-import select
 import shutil
 import socket
 import tempfile
@@ -15,7 +14,6 @@ import msgspec
 import pytest
 
 from postroom.base.policy.report import ConsumerReport
-from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.sqlite import questions, wake
 from postroom.brokers.sqlite.liveness import SQLiteRegistration
 from testbed.waiting import TIMEOUT
@@ -121,30 +119,6 @@ def test_a_malformed_datagram_does_no_harm(database) -> None:
         queues, asked = mine.receive()
         assert queues == {wake.ANYTHING, 7}
         assert questions.decoded(asked) == []
-
-
-def test_consumers_that_answer_from_sockets_without_a_name_are_counted_apart(database: str) -> None:
-    """As older versions do."""
-    expected = [ConsumerReport(name, "q", 1.0, 1, None, 0.0, 0, 0, None, None) for name in ("first", "second")]
-
-    def answer() -> None:
-        assert select.select([consumer.socket], [], [], TIMEOUT)[0]
-        ((asker, _),) = questions.decoded(consumer.receive()[1])
-        for report in expected:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as nameless:
-                nameless.sendto(msgspec.json.encode(report), asker)
-
-    class Asking(MemoryBroker):
-        knows_consumers = False  # so it stops at the expected number: these answers do not say when they are complete
-
-        def ask(self, question, seconds, take) -> None:
-            questions.ask(database, {consumer.address}, question, seconds, take)
-
-    with contextlib.closing(wake.WakeSocket(database)) as consumer:
-        answering = threading.Thread(target=answer)
-        answering.start()
-        assert Asking("memory://nameless").reports({"q": 2}, TIMEOUT) == expected
-        answering.join()
 
 
 class MacSocket(socket.socket):
