@@ -1,10 +1,11 @@
-"""A function and a processor, as a project that comes from Zulip declares them."""
+"""Two handlers that declare no size: a function, and a processor that was written for Zulip."""
 
+import postroom
 from postroom.zulip import QueueProcessingWorker, assign_queue
 
 from .acts import act
 
-assign_queue("function")(act)
+postroom.assign_queue("function")(act)
 
 
 @assign_queue("processor")
