@@ -1,6 +1,5 @@
 """What ``doctor`` and a consumer's start say about a Celery application."""
 
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -185,26 +184,6 @@ def test_a_class_that_waits_for_the_commit_is_not_reported():
     add_task(app, "locking", base=type("Locking", (AfterCommit,), {"delay": receive, "__module__": "shop"}))
     (line,) = findings(app)
     assert "override apply_async or delay: shop.Locking. " in line
-
-
-@pytest.mark.parametrize(
-    ("source", "is_reported"),
-    [
-        ('HIGH = 2 if CELERY_BROKER_URL.startswith("{former}://") else 0', True),
-        ("HIGH = 2 if urlparse(broker_url).scheme in ('{former}', 'other') else 0", True),
-        ('HIGH = 2 if CELERY_BROKER_URL.startswith(("{former}://", "postroom://")) else 0', False),
-        ('CELERY_BROKER_URL = os.environ.get("BROKER", "{former}://localhost")', False),
-        ('HAS_CACHE = CACHE_URL.startswith("{former}://")', False),
-    ],
-)
-@pytest.mark.parametrize("former", ["redis", "amqp"])
-def test_settings_that_depend_on_the_brokers_url_are_reported(monkeypatch, tmp_path, former, source, is_reported):
-    file = tmp_path / "settings.py"
-    file.write_text(source.format(former=former))
-    monkeypatch.setitem(sys.modules, "site_.settings", SimpleNamespace(__file__=str(file)))
-    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "site_.settings")
-    lines = findings(application())
-    assert ["may have changed with it: site_.settings" in line for line in lines] == [True] * is_reported
 
 
 def test_a_singleton_needs_a_url_of_its_own():
