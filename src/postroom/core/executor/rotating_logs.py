@@ -8,8 +8,12 @@ exclusive one while it rotates.
 import fcntl
 import logging
 import os
+import time
 from typing import Any, Final
 
+CHECK_INTERVAL: Final = 0.01
+"""Seconds after a check of its file in which a handler writes without the lock, if its rotation only renames the
+file. A line that misses a rotation is then in the backup."""
 MAX_OPENS: Final = 10
 """How often one record opens the file again. Some file systems never report the same inode twice."""
 
@@ -23,20 +27,26 @@ def patch(handlers: Any) -> None:
             emit_alone(handler, record)
             return
         try:
-            _emit(handler, record)
+            if time.monotonic() < handler._postroom_next_check and not handler.shouldRollover(record):
+                logging.FileHandler.emit(handler, record)
+            else:
+                _emit_locked(handler, record)
         except Exception:  # noqa: BLE001 - Logging reports its own errors, and raises none.
             handler.handleError(record)
 
     handlers.BaseRotatingHandler.emit = emit
+    handlers.BaseRotatingHandler._postroom_next_check = 0.0
 
 
-def _emit(handler: Any, record: logging.LogRecord) -> None:
+def _emit_locked(handler: Any, record: logging.LogRecord) -> None:
     try:
         _lock_current_file(handler, fcntl.LOCK_SH)
         if handler.shouldRollover(record):
             _rotate(handler, record)
             _lock_current_file(handler, fcntl.LOCK_SH)
         logging.FileHandler.emit(handler, record)
+        if handler.rotator is None and type(handler).__module__ == "logging.handlers":
+            handler._postroom_next_check = time.monotonic() + CHECK_INTERVAL
     finally:
         if handler.stream is not None:
             _flock(handler.stream, fcntl.LOCK_UN)

@@ -181,7 +181,7 @@ class AssignHandler(HandlerDecorator, frozen=True):
         priority: -2 to 2. A full worker prefers the queues with a higher priority, and starves none.
         dedicated: The queue gets its own executor, and its own program in the files of ``postroom deploy``.
         thread_safe: False runs each event alone in its process, and a plain function on the main thread. Use it for
-            pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
+            ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
         prefetch: How many events a consumer holds. The default is about one second of work, and at least as many
             events as can run at once. That default stops at 500, or at four times the concurrency if that is more.
         batch_size: A batch runs as soon as it has this many events, at most 10,000.

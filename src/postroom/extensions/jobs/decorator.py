@@ -183,7 +183,7 @@ def job(name: Any = None, **options: Any) -> Any:
             is 1.
         processes: How many of a worker's processes run these jobs, up to 256. See ``concurrency``.
         thread_safe: False runs each job alone in its process, and a plain function on the main thread. Use it for
-            pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1. On a
+            ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1. On a
             shared queue it applies to all jobs, and overrides another job's ``concurrency`` with a warning.
         dedicated: The queue shares no process with others, and gets its own program in the files of ``postroom
             deploy``.
