@@ -4,7 +4,7 @@ import base64
 import hmac
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 import pytest
 from psycopg.conninfo import conninfo_to_dict
@@ -45,7 +45,7 @@ VALUES = {
     "keep_details": "failures",
     "encryption_keys": "A" * 43 + "=",
 }
-SURROUNDINGS = ["{}\n", "{}\r\n", "\ufeff{}\r", " \t{}\xa0", "\u200b{} ", '"{}"\r', "' {}\n'"]
+SURROUNDINGS = ["{}\n", "{}\r\n", "\ufeff{}\r", " \t{}\xa0"]
 
 
 @pytest.mark.parametrize("source", ["environment", "application", "flag"])
@@ -69,6 +69,16 @@ def test_what_surrounds_a_setting_changes_nothing(monkeypatch, tmp_path, source)
         assert settings(form) == plain
 
 
+@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"release"}))
+@pytest.mark.parametrize(("form", "cause"), [('"{}"\r', "quotes"), ("'{}'", "quotes"), ("{}\u200b", r"U\+200B")])
+def test_quotes_and_invisible_characters_are_refused(monkeypatch, name, form, cause):
+    monkeypatch.setenv(f"POSTROOM_{name.upper()}", form.format(VALUES[name]))
+    with pytest.raises(SettingsError, match=cause) as raised:
+        runtime.settings()
+    assert f"POSTROOM_{name.upper()}" in str(raised.value)
+    assert VALUES[name] not in str(raised.value)
+
+
 def test_a_blank_variable_is_not_set_and_a_command_keeps_its_quotes(monkeypatch):
     monkeypatch.setenv("POSTROOM_BROKER", "\r")
     configure(broker="memory://", programs={"web": "\ufeff'my server' 'a b'\xa0"})
@@ -78,7 +88,7 @@ def test_a_blank_variable_is_not_set_and_a_command_keeps_its_quotes(monkeypatch)
 def test_white_space_around_the_secret_does_not_invalidate_tokens():
     secret = "0123456789abcdef" * 2
     secrets = []
-    for form in ("{}", *SURROUNDINGS[:5]):
+    for form in ("{}", *SURROUNDINGS):
         configure(live_secret=form.format(secret))
         secrets.append(runtime.settings().live_secret)
     for signing in secrets:
@@ -108,24 +118,22 @@ PLAIN = {"user": "app", "password": "secret", "host": "db1", "port": "6543", "db
 @pytest.mark.parametrize(
     ("given", "found"),
     [
-        (f'DATABASE_URL="{URL}?pgbouncer=true&connection_limit=1&schema=public"', {}),
-        (f"DATABASE_URL: {URL}", {}),
+        (f"{URL}?pgbouncer=true&connection_limit=1&schema=public", {}),
         ("postgresql://app:12/a #b@db1:6543/shop", {"password": "12/a #b"}),
-        (f"set DATABASE_URL={URL}?sslmode=require", {"sslmode": "require"}),
-        (f"export DATABASE_URL = {URL}?sslmode=require&supa=base-pooler.x", {"sslmode": "require"}),
-        (f"psql '{URL}?sslmode=require&channel_binding=require'\n", {"channel_binding": "require"}),
+        (f"{URL}?sslmode=require", {"sslmode": "require"}),
+        (f"{URL}?sslmode=require&supa=base-pooler.x", {"sslmode": "require"}),
+        (f"{URL}?sslmode=require&channel_binding=require\n", {"channel_binding": "require"}),
         (f"{URL}?schema=shop&namespace=shop", {}),
         (f"{URL}?ssl=1", {"sslmode": "require"}),
         (f"{URL}?sslmode=verify-full&ssl=true", {"sslmode": "verify-full"}),
         (f"{URL}?ssl=true&sslmode=prefer", {"sslmode": "require"}),
         (f"{URL}?sslmode=no-verify", {"sslmode": "require"}),
-        (f"db+{URL}", {}),
-        ("POSTGIS://app:secret@db1:6543/shop", {}),
+        ("postgresql+asyncpg://app:secret@db1:6543/shop", {}),
         ("postgres://app:100%beef@db1:6543/shop", {"password": "100%beef"}),
         ("postgres://app:a;b,c?d=e#f@g@db1:6543/shop", {"password": "a;b,c?d=e#f@g"}),
         ("jdbc:postgresql://db1:6543/shop?user=app&password=secret&ssl=true", {"sslmode": "verify-full"}),
         (
-            "jdbc:postgresql://db1:6543/shop?user=a@b&password=c@d#e&sslMode=require&channelBinding=require",
+            "jdbc:postgresql://db1:6543/shop?user=a%40b&password=c%40d%23e&sslMode=require&channelBinding=require",
             {"user": "a@b", "password": "c@d#e", "sslmode": "require", "channel_binding": "require"},
         ),
     ],
@@ -141,7 +149,7 @@ def test_pasted_postgresql_urls_give_the_right_connection_parameters(name, given
     ("given", "same_as"),
     [
         ("pyamqp://guest@mq1//", "amqp://mq1"),
-        ("CLOUDAMQP_URL=amqps://app:secret@mq1/app?connection_timeout=30", "amqps://app@mq1/app"),
+        ("amqps://app:secret@mq1/app?connection_timeout=30", "amqps://app@mq1/app"),
         ("amqp://app:a;b@mq1:5673/prod;pyamqp://app:a;b@mq2/prod;", "amqp://app@mq1:5673,mq2/prod"),
         ("amqp://app@mq1//; amqp://app@mq2", "amqp://app@mq1,mq2"),
         ("amqp://app@mq1;mq2/prod", "amqp://app@mq1,mq2/prod"),
@@ -166,8 +174,15 @@ def test_pasted_rabbitmq_urls_equal_their_plain_form(given, same_as):
         ("broker", "postgresql://db1/shop?password=a&secret=b", "write %26"),
         ("broker", "postgresql://db1/shop;user=app;password=secret", "misplaced options"),
         ("broker", "postgresql://app:[YOUR-PASSWORD]@db1/shop", "placeholder"),
-        ("broker", f"DATABASE_URL={URL}\nDIRECT_URL={URL}", "a second one"),
-        ("broker", "prisma+postgres://accelerate.example.com/?api_key=secret", "the direct one"),
+        ("broker", f"{URL}\nDIRECT_URL={URL}", "a second one"),
+        ("broker", f"DATABASE_URL={URL}", "a name or a command before its URL"),
+        ("broker", f'export DATABASE_URL="{URL}"', "a name or a command before its URL"),
+        ("history", f"DATABASE_URL: {URL}", "a name or a command before its URL"),
+        ("broker", f"psql '{URL}'", "a name or a command before its URL"),
+        ("broker", "postgis://app:secret@db1/shop", "starts with 'postgis'.*postgresql"),
+        ("broker", "jdbc:postgresql://db1:6543/shop?user=a@b", "write %40"),
+        ("broker", "postgresql://db1/shop?user=a&password=secret#b", "%23 for #"),
+        ("broker", "prisma+postgres://accelerate.example.com/?api_key=secret", "starts with 'prisma"),
         ("broker", "Host=db1;Password=secret:x", "list of keywords"),
         ("broker", "amqps://app:secret@mq1;amqp://app:secret@mq2", "differ in more than their hosts"),
         ("broker", "amqps://mq1?ssl=false", "option 'ssl'"),
@@ -193,12 +208,24 @@ def test_an_error_says_what_to_write(tmp_path, name, given, told):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("password", ["a/b", "a#b?c", "a@b", "a[b]:c", "ü b"])
-@pytest.mark.parametrize("form", ["smtps://me@corp.com:{}@mail:465/ops@example.com", "https://me:{}@mail:465/a@b"])
-def test_the_password_for_alerts_needs_no_escapes(form, password):
+ALERTS = ["smtps://me@corp.com:{}@mail:465/ops@example.com", "https://me:{}@mail:465/a@b"]
+
+
+@pytest.mark.parametrize("password", ["a@b", "a:b", "ü b", "a%2Fb"])
+@pytest.mark.parametrize("form", ALERTS)
+def test_the_password_for_alerts_is_found(form, password):
     configure(alerts=form.format(password))
     parts = urlsplit(runtime.settings().alerts)
-    assert (unquote(parts.password), parts.hostname, parts.port) == (password, "mail", 465)
+    assert (parts.password, parts.hostname, parts.port) == (password, "mail", 465)
+
+
+@pytest.mark.parametrize("password", ["secret/b", "secret#b", "secret?b", "secret[b]", "/secret"])
+@pytest.mark.parametrize("form", ALERTS)
+def test_a_password_for_alerts_that_would_end_the_login_is_refused(form, password):
+    configure(alerts=form.format(password))
+    with pytest.raises(SettingsError, match="percent-encode") as raised:
+        runtime.settings()
+    assert "secret" not in str(raised.value)
 
 
 def test_the_management_url_may_come_from_the_address_bar():
@@ -218,7 +245,7 @@ def test_a_webhook_gets_the_login_of_its_url():
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        configure(alerts=f"http://me:a/b@127.0.0.1:{server.server_port}/hook")
+        configure(alerts=f"http://me:a%2Fb@127.0.0.1:{server.server_port}/hook")
         send(runtime.settings().alerts, AlertMessage([], {"key": Incident("mails", "paused", "", 0.0)}))
     assert received == [("/hook", f"Basic {base64.b64encode(b'me:a/b').decode()}")]
 
@@ -234,7 +261,6 @@ def test_a_stray_character_does_not_name_another_file(monkeypatch, given):
     "given",
     [
         f"{URL} # ask ops@example.com",
-        f'"{URL}" # prod',
         "amqp://mq1/prod\t#prod",
         "sqlite:///jobs.db # local",
         "amqp://app:secret@mq1 # ask ops@example.com",

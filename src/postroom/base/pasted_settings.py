@@ -1,4 +1,4 @@
-"""Removes what surrounds a setting that was pasted or read from a file, and rewrites the URLs of other programs."""
+"""Refuses settings that were pasted with other text, and rewrites the URLs of other programs."""
 
 import re
 from typing import Final
@@ -6,25 +6,6 @@ from typing import Final
 from postroom.errors import SettingsError
 
 from .url import masked, masked_url
-
-_INVISIBLE: Final = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060\u202a\u202c"
-"""The byte-order mark, and characters without width that web pages and chat programs add to copied text."""
-
-_QUOTES: Final = ('""', "''", "``", "<>", "\u201c\u201d", "\u2018\u2019", "\u201e\u201c")
-
-_BEFORE_URL: Final = (
-    r"(?i)(?:(?:(?:export|set)\s+)?(?!\w*(?:pass|pwd))[\w.-]+(?:\s*=|:\s)|(?:\$\s+)?psql\s)\s*(?=\W?[\w+:]+:/)"
-)
-"""Matches ``DATABASE_URL=``, YAML's ``DATABASE_URL:`` or ``psql`` before a URL."""
-
-_SCHEMES: Final = {
-    "pyamqp": "amqp",
-    "librabbitmq": "amqp",
-    "pgsql": "postgresql",
-    "postgis": "postgresql",
-    "psql": "postgresql",
-}
-"""Postroom's names for the schemes of Celery, dj-database-url and django-environ."""
 
 _DEFAULT_VHOST_PATHS: Final = ("/", "//", "/%2F", "/%2f")
 
@@ -41,34 +22,20 @@ OWN_FILE: Final = (
 
 
 def strip_invisible(text: str) -> str:
-    """Returns the text without surrounding white space, line ends and invisible characters."""
-    while True:
-        stripped_text = text.strip().strip(_INVISIBLE)
-        if stripped_text == text:
-            return text
-        text = stripped_text
+    """Returns the text without the byte-order mark, white space and line ends that a file leaves around it."""
+    return text.removeprefix("\ufeff").strip()
 
 
-def strip_quotes(text: str) -> str:
-    """Removes surrounding quotes, white space and invisible characters. ``docker run --env-file`` keeps quotes."""
-    text = strip_invisible(text)
-    while len(text) > 1 and text[0] + text[-1] in _QUOTES:
-        text = strip_invisible(text[1:-1])
-    return text
-
-
-def bare_url(text: str) -> str:
-    """Returns the URL without quotes, without a leading ``NAME=`` or ``psql``, and with its scheme in lower case."""
-    text = strip_quotes(text)
-    while "=" in text or ": " in text or "psql" in text:
-        prefix = re.match(_BEFORE_URL, text)
-        if prefix is None:
-            break
-        text = strip_quotes(text[prefix.end() :])
-    scheme, slashes, rest = text.partition("://")
-    if slashes and scheme.replace("+", "").isalnum():
-        return f"{scheme.lower()}://{rest}"
-    return text
+def check_bare(text: str, setting: str) -> None:
+    """Raises SettingsError if something was pasted along with the value of ``setting``. The error never quotes it."""
+    if text.startswith(tuple("\"'`<\u2018\u201c\u201e")):
+        raise SettingsError(f"{setting} has quotes around it, which have become part of the value: remove them")
+    if invisible := re.search(r"[\u200b-\u200f\u202a\u202c\u2060\ufeff]", text[:1] + text[-1:]):
+        raise SettingsError(
+            f"{setting} begins or ends with the invisible character U+{ord(invisible[0]):X}: remove it"
+        )
+    if re.match(r"""[\w $.-]+(?:=|:?\s)\s*["']?[\w+:]+://""", text):
+        raise SettingsError(f"{setting} has a name or a command before its URL: give only the URL")
 
 
 def as_text(url: object, name: str) -> str:
@@ -86,10 +53,9 @@ def as_text(url: object, name: str) -> str:
     return url
 
 
-def broker_url(text: str, base: str) -> str:
+def broker_url(url: str, base: str) -> str:
     """Returns the URL of a broker or of the history as Postroom writes it, with a relative SQLite path resolved
     against ``base``. Any other text is returned for the caller to refuse. Raises SettingsError."""
-    url = bare_url(text)
     if "#" in url and "password=" not in url and re.search(_WITH_COMMENT, url):
         raise SettingsError("the URL is followed by a comment, which has become part of the setting: remove it")
     if url.startswith("sqlite:"):
@@ -100,47 +66,25 @@ def broker_url(text: str, base: str) -> str:
 
 
 def _normalize_server_url(url: str) -> str:
-    """Converts a URL of Celery, SQLAlchemy, JDBC or a Django library to one of PostgreSQL or RabbitMQ."""
+    """Converts a URL of Celery, SQLAlchemy or JDBC to one of PostgreSQL or RabbitMQ."""
     scheme, slashes, rest = url.partition("://")
     is_jdbc = scheme == "jdbc:postgresql"
-    if not slashes or not (is_jdbc or scheme.replace("+", "").replace("_", "").isalnum()):
-        return url
-    scheme = scheme.removeprefix("jdbc:").removeprefix("db+").removeprefix("sqla+")
-    database, has_driver, _ = scheme.partition("+")
-    if database == "sqlite":
+    database, has_driver, _ = scheme.removeprefix("jdbc:").partition("+")
+    if slashes and database == "sqlite":
         raise SettingsError(OWN_FILE)
-    if database == "prisma":
-        raise SettingsError("only Prisma can use a URL of Prisma Accelerate: give the direct one, postgres://…")
-    scheme = database if database in ("postgresql", "postgres") else _SCHEMES.get(scheme, scheme)
-    if scheme not in ("postgresql", "postgres", "amqp", "amqps"):
+    scheme = database if database in ("postgresql", "postgres") else scheme.replace("pyamqp", "amqp")
+    if not slashes or scheme not in ("postgresql", "postgres", "amqp", "amqps"):
         return url
     if has_driver and rest.rpartition("@")[0].endswith(":***"):
         raise SettingsError(
             "the broker URL has *** for its password, which str() of SQLAlchemy's URL hides: pass the URL itself, as "
             "in configure(broker=engine.url)"
         )
-    rest = _with_escaped_options(_merge_hosts(scheme, rest))
+    rest = _merge_hosts(scheme, rest)
+    _check_login_options(rest)
     if is_jdbc and not re.search(r"(?i)[?&]sslmode=", rest):  # for JDBC, ssl=true also verifies the server
         rest = re.sub(r"(?i)(?<=[?&])ssl(?:=true|=)?(?=&|$)(?!.*@)", "sslmode=verify-full", rest)
     return f"{scheme}://{rest}"
-
-
-def with_escaped_login(url: str) -> str:
-    """Escapes the user and password in the URL of a mail server or a webhook, so that ``urlsplit`` finds them."""
-    from urllib.parse import quote, unquote_to_bytes
-
-    scheme, _, rest = url.partition("://")
-    if scheme.startswith("smtp"):  # the path is an address, which has an @ of its own
-        match = re.fullmatch(rf"(?s)(.*)@({_HOSTS}/[^/]*@.*)", rest)
-    elif re.match(rf"{_HOSTS}(?:[/?#]|$)", rest):
-        match = None
-    else:
-        match = re.fullmatch(rf"(?s)(.*?)@({_HOSTS}(?:[/?].*)?)", rest)
-    if match is None:
-        return url
-    login, location = match.groups()
-    raw_login = unquote_to_bytes(login.encode(errors="replace"))
-    return f"{scheme}://{quote(raw_login, safe=':')}@{location}"
 
 
 def _resolve_sqlite_url(url: str, base: str) -> str:
@@ -200,12 +144,9 @@ def _merge_hosts(scheme: str, rest: str) -> str:
     return login + ",".join(hosts) + path
 
 
-def _with_escaped_options(rest: str) -> str:
-    """Escapes ``@`` and ``#`` in the options if the login is among them, as in ``db1/shop?user=a@b&password=c#d``."""
+def _check_login_options(rest: str) -> None:
+    """Raises SettingsError for ``db1:5432/shop?user=a@b`` and the like, where ``b`` would be taken for the host."""
     location, _, query = rest.partition("?")
-    if not re.search(r"(?:^|&)(?:user|password|sslpassword)=", query):
-        return rest
-    if not re.fullmatch(rf"(?s)(?:.*@)?{_HOSTS}(?:/[^/@:]*)?", location):
-        return rest
-    query = query.replace("@", "%40").replace("#", "%23")
-    return f"{location}?{query}"
+    has_login = re.search(r"(?:^|&)(?:user|password|sslpassword)=", query)
+    if has_login and re.search("[@#]", query) and re.fullmatch(rf"(?s)(?:.*@)?{_HOSTS}(?:/[^/@:]*)?", location):
+        raise SettingsError("the URL has an @ or a # in its options: write %40 for @ and %23 for # there")

@@ -12,7 +12,6 @@ from msgspec import Struct
 
 from postroom.errors import SettingsError
 
-from .pasted_settings import bare_url, strip_quotes, with_escaped_login
 from .url import masked, masked_url
 
 DEFAULT_BROKER = "sqlite:///postroom.db"
@@ -143,7 +142,7 @@ MIN_SECRET_LENGTH = 32
 
 def names_database(broker: str) -> bool:
     """Returns whether the setting ``broker`` is ``database`` or ``database:NAME``, and not a URL."""
-    return strip_quotes(broker).partition(":")[0] == "database"
+    return broker.partition(":")[0] == "database"
 
 
 def _parse_live_secret(value: object, source: str) -> str:
@@ -162,12 +161,11 @@ def _parse_encryption_keys(value: object, source: str) -> tuple[str, ...]:
     keys: list[str] = []
     for entry in entries:
         text = entry.decode(errors="replace") if isinstance(entry, bytes) else str(entry)
-        words = strip_quotes(text).replace(",", " ").split()
-        keys += [strip_quotes(word) for word in words]
+        keys += text.replace(",", " ").split()
     if not all(re.fullmatch(r"[A-Za-z0-9_-]{43}=", key) for key in keys):
         raise SettingsError(
-            f"encryption_keys from {source} must be Fernet keys, the newest first. This prints one: python -c "
-            "'from cryptography.fernet import Fernet; print(Fernet.generate_key().decode())'"
+            f"encryption_keys from {source} must be Fernet keys without quotes, the newest first. This prints one: "
+            "python -c 'from cryptography.fernet import Fernet; print(Fernet.generate_key().decode())'"
         )
     if keys and find_spec("cryptography") is None:
         raise SettingsError(f"encryption_keys from {source} needs cryptography: pip install 'postroom[encryption]'")
@@ -193,19 +191,19 @@ def _parse_alerts(value: object, source: str) -> str:
     # A webhook's query may contain other URLs, but none of a mail server.
     if re.search(r"://(?:[^?]*[,;\s]['\"]?https?|.*[,;\s]['\"]?smtps?)://", str(value)):
         raise SettingsError(f"alerts from {source} has several URLs: give either one webhook or one mail server")
-    url = with_escaped_login(bare_url(str(value)))
-    match = re.fullmatch(r"(http|smtp)s?://(?:[^/?#]*@)?(?:\[[\w:.%]+\]|[\w.-]+)(?::\d{0,5})?([/?#].*)?", url)
+    url = str(value)
+    match = re.fullmatch(r"(http|smtp)s?://(?:[^][/?#]*@)?(?:\[[\w:.%]+\]|[\w.-]+)(?::\d{1,5})?([/?#].*)?", url)
     if match and url.isprintable():
         protocol, path = match.groups("")
         if protocol == "http" and " " not in path:
             return url
         recipient = path.partition("?")[0]
-        if protocol == "smtp" and "@" in recipient:
+        if protocol == "smtp" and re.fullmatch("/[^/]*@[^/]*", recipient):
             _check_mail_options(path, source, requires_tls=url.startswith("smtps:"))
             return url
     raise SettingsError(
         f"alerts from {source} must be a webhook (https://…), or a mail server with an address, such as"
-        " smtp://localhost/ops@example.com"
+        " smtp://localhost/ops@example.com. In a user or password, percent-encode /, ?, #, [ and ]"
     )
 
 
@@ -220,21 +218,21 @@ def _check_mail_options(path: str, source: str, *, requires_tls: bool) -> None:
 
 
 def _parse_management(value: object, source: str) -> str:
-    return re.sub(r"/#/[^@]*\Z", "", bare_url(str(value)))  # a browser's address bar also has the page
+    return re.sub(r"/#/[^@]*\Z", "", str(value))  # a browser's address bar also has the page
 
 
 def _parse_outbox(value: object, source: str) -> str:
     text = str(value)
     if re.search(r"[/@=]", text):
         raise SettingsError(
-            f"outbox from {source} is {masked_url(bare_url(text))!r}: write module:function, which opens a connection"
+            f"outbox from {source} is {masked_url(text)!r}: write module:function, which opens a connection"
             " to that database"
         )
     return text
 
 
 def _parse_dashboard_url(value: object, source: str) -> str:
-    url = bare_url(str(value))
+    url = str(value)
     scheme, _, rest = url.partition("://")
     is_plain = url.isprintable() and set(url).isdisjoint(" ?#") and masked(url) == url  # every alert contains it
     if scheme not in ("http", "https") or not rest.partition("/")[0] or not is_plain:
@@ -302,7 +300,7 @@ def _parse_history_size(value: object, source: str) -> int:
 
 def _parse_keep_details(value: object, source: str) -> DetailLevel:
     with suppress(ValueError):
-        return DetailLevel(strip_quotes(str(value)).lower())
+        return DetailLevel(str(value).lower())
     raise SettingsError(
         f'keep_details from {source} is {masked(repr(value)):.80}: give "nothing", "ids", "failures" or "all"'
     )

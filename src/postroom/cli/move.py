@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from postroom.base.formatting import pluralize
-from postroom.base.pasted_settings import broker_url
+from postroom.base.pasted_settings import broker_url, check_bare
 from postroom.base.settings import names_database
 from postroom.base.text.printable import safe, show
 from postroom.base.url import masked
@@ -53,11 +53,12 @@ def run(args: Any) -> None:
         _from_celery(target, args)
         return
     current = settings()
+    check_bare(args.source, "--from")
     in_database = names_database(args.source)
     if in_database:
         url = runtime.current().configuration.url_of_database(args.source)[0]
     else:
-        url = broker_url(args.source, str(Path.cwd()))
+        url = broker_url(args.source.strip(), str(Path.cwd()))
     if url == current.broker:
         raise PostroomError(f"{masked(url)} is the broker in use: --from names the other one")
     has_credentials = in_database or masked(url) != url

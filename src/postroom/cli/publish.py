@@ -32,7 +32,7 @@ MAX_LINE_LENGTH = 16 * 1024 * 1024  # bytes
 READ_SIZE = 256 * 1024  # bytes
 SEARCH_TIMEOUT = 10.0  # seconds
 EACH_LINE = (
-    "each line is one job, and ends with a line feed (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each "
+    "each line is one job and ends with a line feed (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each "
     "value of a list)"
 )
 UNENCRYPTED = "warning: without --app, no argument is known to be a secret, so none is encrypted"

@@ -15,7 +15,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
-from postroom.base.pasted_settings import as_text, bare_url, broker_url, strip_invisible, strip_quotes
+from postroom.base.pasted_settings import as_text, broker_url, check_bare, strip_invisible
 from postroom.base.settings import (
     DEFAULT_BROKER,
     DJANGO,
@@ -200,6 +200,8 @@ class Configuration:
         sources = {"base_dir": self._configured_by}
         for name in SETTINGS:
             value, sources[name] = self._given(name)
+            if isinstance(value, str) and name not in ("live_secret", "release"):  # Any text is valid for these.
+                check_bare(value, f"{name} from {sources[name]}")
             if value is not None:
                 values[name] = value
         broker, sources["broker"] = self._broker()
@@ -302,7 +304,7 @@ class Configuration:
                 'the broker "database" is that of a Django project, or the one passed to postroom.sqlalchemy.bind(); '
                 f"without either, write postgresql://user@host/database. {NAME_THE_URL}"
             )
-        return self.database.broker_url(strip_quotes(broker).partition(":")[2])
+        return self.database.broker_url(broker.partition(":")[2])
 
     def _broker(self) -> tuple[str, str]:
         """Returns the setting ``broker`` and its source, which may be the parent process."""
@@ -372,7 +374,7 @@ class Configuration:
         _, source = self._given("broker")
         if source in ("flag", OVERRIDDEN_BROKER) or (self._is_from_test and source == self._configured_by):
             return True
-        allowed = bare_url(os.environ.get(suites.ALLOWED_BROKER, ""))
+        allowed = os.environ.get(suites.ALLOWED_BROKER, "").strip()
         if allowed.endswith("*"):
             return self._url().startswith(allowed.removesuffix("*"))
         return bool(allowed) and location in (allowed, self._location(broker_url(allowed, self._broker_folder())))
@@ -498,27 +500,20 @@ class Configuration:
             yield os.environ.get(variable), f"environment ({variable})"
         yield self._configured.get(name), self._configured_by
         if name == "app" and self.database is None:
-            yield (
-                strip_quotes(os.environ.get("POSTROOM_CELERY", "")).partition(":")[0],
-                "environment (POSTROOM_CELERY)",
-            )
+            yield os.environ.get("POSTROOM_CELERY", "").partition(":")[0], "environment (POSTROOM_CELERY)"
         if name == "release":
             for variable in RELEASE_VARIABLES:
                 yield os.environ.get(variable), f"environment ({variable})"
 
 
 def _cleaned(name: str, value: object) -> object:
-    """Returns the value of the setting ``name`` without surrounding white space and quotes, also in its items.
-    ``live_secret`` stays as it is unless it is blank, and the values of a mapping keep their quotes."""
+    """Returns the value of the setting ``name`` without surrounding white space, also in its items."""
     if isinstance(value, os.PathLike) and name == "secrets":
         value = os.fspath(value)
     if isinstance(value, str):
-        if name == "live_secret":
-            # ``live.token`` ignores its white space, but needs it for processes of releases 0.1 and 0.2.
-            return value if strip_invisible(value) else ""
-        return bare_url(value) if name in ("broker", "history") else strip_quotes(value)
+        return strip_invisible(value)
     if isinstance(value, list | tuple) and name == "live_origins":
         return [_cleaned(name, item) for item in value]
-    if isinstance(value, Mapping):  # the quotes of a command belong to its words
+    if isinstance(value, Mapping):
         return {key: strip_invisible(item) if isinstance(item, str) else item for key, item in value.items()}
     return value
