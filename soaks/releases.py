@@ -11,6 +11,7 @@
 ``README.md`` has the rules of the last two.
 """
 
+import compileall
 import os
 import re
 import shutil
@@ -50,9 +51,9 @@ def run(short: bool = False, row: str | None = None) -> Result:
             _upgrade(here, url, None if short else alerts, result)
     with tempfile.TemporaryDirectory(prefix="postroom-release-") as folder:
         if row == "formats" or (row is None and not short):
-            exchange_formats([_export(release, Path(folder, release)) for release in RELEASES], result)
+            exchange_formats([_install(release, Path(folder)) for release in RELEASES], result)
         if row == "values" or (row is None and not short):
-            compare_values({release: _export(release, Path(folder, release)) for release in RECENT_RELEASES}, result)
+            compare_values({release: _install(release, Path(folder)) for release in RECENT_RELEASES}, result)
     return result
 
 
@@ -96,6 +97,13 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     result.at_most("import_errors", len(re.findall("ImportError|No module named", here.log())), 0)
     if not result.held:
         progress(here.log()[-6000:])
+
+
+def _install(release: str, parent: Path) -> Path:
+    """Exports the release with bytecode, without which each of its many processes would start slowly."""
+    source = _export(release, parent / release)
+    compileall.compile_dir(source, quiet=1, workers=0)
+    return source
 
 
 def _export(release: str, folder: Path) -> Path:

@@ -116,6 +116,9 @@ def finish() -> None:
 
 def check() -> None:
     """Fails if work is left over, or if the history or the audit log lacks what the first source has recorded."""
+    if RELEASE == 2:  # Its timer for the wait outlives the flow, and must not start it again.
+        (timer,) = _read("peek", "sales", "--delayed")
+        call_command("postroom", "retry", "sales", timer["id"])
     eventually(lambda: not _unfinished_queues(), _unfinished_queues)
     if RELEASE >= 3:
         assert _read("search", "retrying", "--outcome", "failed"), "the history lacks the first attempt"
