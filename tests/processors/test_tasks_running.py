@@ -143,6 +143,16 @@ async def block():
     open("unblocked", "w").close()
 
 @task
+def convert():
+    import os, subprocess
+    if not os.path.exists("began"):
+        open("began", "w").close()
+        with subprocess.Popen(["sleep", "600"]) as program:
+            for pid in (program.pid, os.getpid(), os.getppid()):
+                os.kill(pid, signal.SIGTERM)
+        raise RuntimeError("the program has failed")
+
+@task
 def need_main_thread():
     note("step", "began")
     signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2) or signal.SIG_DFL)
@@ -281,6 +291,16 @@ def test_a_task_on_a_blocked_loop_is_failed_once_and_runs_again_only_if_requeued
     assert forked.run(requeue, shop.folder, shop.env).returncode == 0
     forked.run(words, shop.folder, shop.env)
     assert len(shop.notes("step")) == runs + 1
+
+
+def test_a_task_whose_program_dies_of_the_workers_sigterm_is_not_failed(shop: Shop) -> None:
+    shop.create(max_attempts=1)
+    shop.write("shop/tasks.py", TASKS + UNCOUNTED)
+    shop.run("tasks.convert.enqueue()")
+    shop.start("--grace", "60")
+    shop.worker.communicate(TIMEOUT)
+    shop.start()
+    assert [status for status, *_ in shop.notes("finished")] == ["SUCCESSFUL"]
 
 
 def test_a_task_that_starts_again_on_the_main_thread_is_not_failed_before(shop: Shop) -> None:
