@@ -22,8 +22,9 @@ REPLY_TO = "amq.rabbitmq.reply-to"
 class Channel:
     """Requests take effect at once. Their replies and the deliveries follow in order, after ``QUEUE_LATENCY``."""
 
-    def __init__(self, server: Server, send: Callable[..., None]) -> None:
+    def __init__(self, server: Server, connection: object, send: Callable[..., None]) -> None:
         self._server = server
+        self._connection = connection  # the owner of its exclusive queues
         self._send_frames = send
         self._delay = Delay(self._server.timers, QUEUE_LATENCY)
         self._is_open = True

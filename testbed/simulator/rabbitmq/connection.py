@@ -98,7 +98,7 @@ class Connection:
                 self._end()
                 self.send(0, spec.Connection.CloseOk())
             case spec.Channel.Open():
-                self._channels[channel] = Channel(self.server, partial(self.send, channel))
+                self._channels[channel] = Channel(self.server, self, partial(self.send, channel))
                 self._channels[channel].receive(method)
             case spec.Basic.Publish():
                 self._publishes[channel] = Publish(method)
