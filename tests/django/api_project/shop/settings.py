@@ -36,9 +36,9 @@ TIME_ZONE = "UTC"
 
 POSTROOM = {"BROKER": "memory://", "CELERY": "shop.celery_tasks:app"}
 TASKS = {
-    "default": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {"backoff": 0}},
-    "own": {
+    "default": {
         "BACKEND": "postroom.processors.tasks.PostroomBackend",
-        "OPTIONS": {"backoff": 0},
+        "OPTIONS": {"backoff": 0, "queue_per_task": False},
     },
+    "own": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {"backoff": 0}},
 }
