@@ -191,8 +191,8 @@ def test_the_worker_of_postroom_run_forwards_the_outbox(shop: Shop) -> None:
 @pytest.mark.medium
 def test_postroom_run_starts_a_relay_for_an_application_without_jobs(shop: Shop) -> None:
     (shop.folder / "shop" / "workers.py").unlink()
-    with (shop.folder / "shop" / "__init__.py").open("a") as file:
-        file.write("\nimport postroom\npostroom.configure(programs={'web': 'sleep 600'})\n")
+    package = shop.folder / "shop" / "__init__.py"
+    package.write_text(package.read_text().replace("configure(", "configure(programs={'web': 'sleep 600'}, "))
     process = shop.start("run")
     try:
         eventually(lambda: sees(shop).status == 0, process)
