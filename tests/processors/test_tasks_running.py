@@ -354,20 +354,22 @@ def test_an_async_task_keeps_the_thread_that_a_receiver_has_prepared(shop: Shop,
 
 
 def test_a_new_queue_inherits_the_pause_of_the_shared_one_only_once(shop: Shop) -> None:
-    shop.create(queue_per_task=False)
-    broker = "from postroom.extend import broker; broker()"
+    shop.create("from postroom.extend import broker", queue_per_task=False)
+    broker = "workers.broker()"
     shop.run(f"tasks.wait.enqueue(); {broker}.pause('tasks.default')")
     shop.write("settings.py", SETTINGS.format(folder=shop.folder, options={}))
     shop.run("tasks.fail.enqueue()")
     shop.start("--queue", "tasks.default")
-    eventually(lambda: shop.run(f"print({broker}.figures('task.shop.tasks.fail').paused)") == "True", shop.worker)
-    eventually(lambda: shop.run(f"print({broker}.figures('task.shop.tasks.fail').consumers)") == "1", shop.worker)
-    shop.stop()
+    print_paused = f"print({broker}.figures('task.shop.tasks.fail').paused)"
+    eventually(lambda: shop.run(print_paused) == "True", shop.worker)
     assert shop.notes("name", at_least=0) == []
-
     shop.run(f"{broker}.resume('task.shop.tasks.fail')")
-    shop.start("--queue", "tasks.default")
     assert shop.notes("name") == ["shop.tasks.fail"]
+    shop.stop()
+
+    shop.run("tasks.fail.enqueue()")
+    shop.start("--queue", "tasks.default")
+    shop.notes("name", at_least=2)
     assert shop.notes("queue", at_least=0) == []
     shop.run(f"{broker}.resume('tasks.default')")
     assert shop.notes("queue") == ["tasks.default"]
