@@ -9,15 +9,20 @@ from postroom.extend import import_job_module, is_own_package
 
 log = logging.getLogger("postroom")
 
+_skipped: set[str] = set()
+
 
 def import_app_module(name: str) -> bool:
     """Imports one of an app's ``job_modules``, and returns whether that has succeeded. Only a library's module may
     fail without an exception: it often serves an optional task queue, and the project cannot correct it."""
+    if name in _skipped:
+        return False
     try:
         import_job_module(name)
     except Exception as error:
         if isinstance(error, PostroomError) or is_project_module(name):
             raise
+        _skipped.add(name)
         log.info("skipped %s, which belongs to a library and cannot be imported: %r", name, error)
         return False
     return True

@@ -17,7 +17,8 @@ from .options import defined_task
 
 def task_modules() -> list[str]:
     """Imports the task modules of all installed apps, and returns their names."""
-    return [module for module in _all_modules() if import_app_module(module)]
+    modules = [module for app in apps.get_app_configs() for module in _modules_of(app.name)]
+    return [module for module in modules if import_app_module(module)]
 
 
 @cache
@@ -27,19 +28,14 @@ def is_task_module(module: str) -> bool:
 
 
 def task_paths() -> list[str]:
-    """Returns the dotted paths of the tasks in those task modules that are imported."""
-    modules = [module for module in _all_modules() if module in sys.modules]
-    paths = [f"{module}.{name}" for module in modules for name in list(vars(sys.modules[module]))]
+    """Imports the task modules, and returns the dotted paths of their tasks."""
+    paths = [f"{module}.{name}" for module in task_modules() for name in list(vars(sys.modules[module]))]
     return list(filter(defined_task, paths))
 
 
 def task_packages() -> list[str]:
     """Returns the name of each installed app's module ``tasks``, whether or not it exists."""
     return [f"{app.name}.tasks" for app in apps.get_app_configs()]
-
-
-def _all_modules() -> list[str]:
-    return [module for app in apps.get_app_configs() for module in _modules_of(app.name)]
 
 
 @cache
