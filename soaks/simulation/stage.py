@@ -60,7 +60,7 @@ class SimulatedStage(Stage):
         return declaration
 
     def start(self, node: str) -> None:
-        consumer = ("postroom", *self.plan.command(node), "--app", f"{APP}.workers", *self.plan.flags(node))
+        consumer = ("postroom", "worker", "--app", f"{APP}.workers", *self.plan.flags(node))
         program = consumer if node in self.plan.consumers else (f"{APP}.publisher",)
         self._nodes[node] = self.machine.start(node, *program, CHAOS_NODE=node)
         self.history.write(Started(time.monotonic(), node, str(Path(postroom.__file__).parent)))

@@ -1384,7 +1384,7 @@ class TestSteps:
         assert self.twice().step(0, 70).fault(Harm.KILL, 21.6, nodes=[ONE]).broken() == ["step_repeated"]
 
     @pytest.mark.medium
-    @pytest.mark.parametrize(("until", "broken"), [(22, ["step_repeated"]), (29.5, [])])
+    @pytest.mark.parametrize(("until", "broken"), [(22, ["step_repeated"]), (46.5, [])])
     def test_a_stop_cuts_a_step_only_after_its_grace(self, until, broken):
         assert self.twice("killed").fault(Harm.STOP, 21.1, until, [ONE]).broken() == broken
 

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from postroom.base.settings import DEFAULT_GRACE
 from soaks.ordinary_day.checker import MAX_IDLE, Consumer, Day, Event, Run, check
 from soaks.ordinary_day.plan import Command
 from testbed.scene import ROOT
@@ -58,7 +59,7 @@ def test_the_checker_accepts_a_second_run_only_after_a_grace_period():
     interrupted = first_attempt(began=EVENT_DUE, ended=40.0, outcome="interrupted")
     repeated = first_attempt(began=interrupted.ended + 1, ended=interrupted.ended + 2)
     # If the worker was asked to stop any later than this, it has interrupted the job within its grace period.
-    latest_stop = interrupted.ended - WORKER.grace
+    latest_stop = interrupted.ended - DEFAULT_GRACE
     assert violated_rules(interrupted, repeated, stop_requested=latest_stop) == []
     assert violated_rules(interrupted, repeated, stop_requested=latest_stop + 1) == ["run_once"]
 
