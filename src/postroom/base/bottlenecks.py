@@ -81,9 +81,7 @@ def describe_bottleneck(reports: Iterable[ConsumerReport]) -> str:
         return ""
     counts = Counter(report.bottleneck for report in active_reports)
     bottleneck, _ = counts.most_common(1)[0]
-    # Release 0.8 sends no traits, so no option is recommended for its queues.
-    former_traits = QueueTraits(active_reports[0].declared_by)
-    queue = next((report.traits for report in active_reports if report.traits is not None), former_traits)
+    queue = active_reports[0].traits or QueueTraits()
     return explain(bottleneck, queue, slots=sum(report.slots for report in active_reports))
 
 

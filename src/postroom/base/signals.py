@@ -137,6 +137,6 @@ class ShuttingDown(BaseException):
     ``asyncio.CancelledError`` instead."""
 
 
-# Results of tasks store an exception by its path, and processes of release 0.3 and earlier must find it too.
+# Results of tasks store an exception by its path, which therefore never changes.
 for _signal_class in (Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached):
     _signal_class.__module__ = "postroom.queues.signals"

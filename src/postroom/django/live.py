@@ -97,14 +97,10 @@ def token_response(request: HttpRequest) -> HttpResponse:
         if not scope:
             _delete_cookie(response)
         return response
-    wants_grant = MEDIA_TYPE in request.headers.get("Accept", "")
-    if wants_grant:
-        bound = not from_another_host(request.method or "", request.headers.get("Origin", ""), request.get_host())
-        options = {**grant.options(bound=bound), "url": live_url(), "since": position()}
-        response = JsonResponse(options, content_type=MEDIA_TYPE, headers={"Cache-Control": "no-store"})
-    else:
-        response = HttpResponse(grant.rights, headers=text_headers)
-    _set_cookies(request, response, grant.cookies(shared=not (wants_grant and scope)))
+    bound = not from_another_host(request.method or "", request.headers.get("Origin", ""), request.get_host())
+    options = {**grant.options(bound=bound), "url": live_url(), "since": position()}
+    response = JsonResponse(options, content_type=MEDIA_TYPE, headers={"Cache-Control": "no-store"})
+    _set_cookies(request, response, grant.cookies(shared=not scope))
     return response
 
 

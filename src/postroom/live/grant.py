@@ -20,7 +20,7 @@ LEASE: Final = 300.0
 so this is the longest time by which a token can outlive them."""
 
 MEDIA_TYPE: Final = "application/vnd.postroom.grant+json"
-"""live.js asks for a grant with this type. Scripts of release 0.3 and earlier get only the rights."""
+"""The type by which live.js tells a grant from another answer, such as a login page."""
 
 MAX_SCOPE_LENGTH: Final = 1000
 
@@ -60,7 +60,7 @@ class Grant(Struct, frozen=True):
 
     def cookies(self, shared: bool = True) -> dict[str, str]:
         """Returns the HttpOnly cookies to set. ``shared`` includes the token for the whole browser, which is used by
-        clients that send none of their own, and by live servers of release 0.3 and earlier."""
+        clients that send none of their own."""
         name, value = binding_cookie(self.secret, self.user, self.session)
         cookies = {COOKIE: self._token(bound=False)} if shared else {}
         return {**cookies, name: value}

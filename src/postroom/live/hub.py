@@ -224,7 +224,7 @@ class Hub:
     ) -> Claims:
         """Returns the claims of the token that ``choose_token`` chooses. Raises RequestRefused if it is missing,
         invalid, expired or revoked."""
-        if "legacy" in query:  # after a failed attempt, live.js tries whether the server knows only the cookie
+        if "legacy" in query:  # After a failed attempt, a cached live.js may try the cookie of another tab.
             raise RequestRefused(503, "this server needs the page's own token")
         try:
             claims = check(self._secret, choose_token(token, authorization, cookie), cookie)

@@ -46,8 +46,6 @@ def test_an_undeclared_flow_is_known_by_its_queue_of_signals(declared):
     assert [queue for queue in queues if has_flows(queue, existing)] == ["orders", "undeclared"]
 
 
-def test_the_consumer_gets_the_role_and_accepts_a_declaration_without_one(declared):
+def test_the_consumer_gets_the_role(declared):
     sent = msgspec.to_builtins(declaration_of(assignments()["orders.steps"]))
     assert msgspec.convert(sent, QueueDeclaration).role is QueueRole.STEPS
-    before_roles = sent[: QueueDeclaration.__struct_fields__.index("role")]
-    assert msgspec.convert(before_roles, QueueDeclaration).role is None

@@ -386,12 +386,6 @@ def test_running_relays_are_counted(outbox: OutboxDatabase, session: Any, off: f
     assert heartbeat_files(outbox) == []
 
 
-def test_relays_of_an_earlier_release_count_too(outbox: OutboxDatabase) -> None:
-    outbox.execute("INSERT INTO postroom_relay VALUES ('old:1', %s)", [time.time()], changes=True)
-    outbox.beat("new:2")
-    assert outbox.relays() == 2
-
-
 def test_heartbeats_beside_a_file_are_for_whoever_may_write_to_it(tmp_path: Path) -> None:
     file = tmp_path / "shop.db"
     folder = tmp_path / "shop.db-postroom-relays"

@@ -2,15 +2,14 @@
 
 import re
 import socket
-import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from postroom.core.outbox.heartbeat_files import HeartbeatFiles
 from testbed.nagios import configure_nagios
 from testbed.supervisord import Supervisord
 from testbed.waiting import TIMEOUT
@@ -69,10 +68,7 @@ def test_the_check_notices_when_a_relay_starts_and_stops(shop: Shop) -> None:
 @pytest.mark.medium
 def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
     shop.commit(shop.invites, [45])
-    connection = sqlite3.connect(shop.file)
-    connection.execute("INSERT INTO postroom_relay VALUES ('elsewhere:1', ?)", [time.time()])
-    connection.commit()
-    connection.close()
+    HeartbeatFiles(str(shop.file), TIMEOUT).beat("elsewhere:1")
     result = sees(shop)
     assert result.status == 1
     assert re.search(
@@ -151,8 +147,7 @@ def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
 def test_the_doctor_calls_a_problem_what_the_check_calls_critical(shop: Shop, age: int, has_relay: bool) -> None:
     shop.commit(shop.invites, [age])
     if has_relay:
-        with closing(sqlite3.connect(shop.file)) as connection, connection:
-            connection.execute("INSERT INTO postroom_relay VALUES ('elsewhere:1', ?)", [time.time()])
+        HeartbeatFiles(str(shop.file), TIMEOUT).beat("elsewhere:1")
     assert re.search("problem  outbox shop:connect: .*1 job is waiting", shop.command("doctor").out)
     assert sees(shop).status == 2
 

@@ -248,7 +248,6 @@ class ConsumerReport(Struct, frozen=True):
     also: list[str] = []  # on the wire, further queues that it stands for; see ``brokers/merged_reports.py``
     held_for: float = 0.0  # for how long a ``Retry`` still holds the whole queue
     unfinished: list[str] | None = None  # on request, the ids of its held events and delayed ticks
-    declared_by: str = ""  # a ``DeclaredBy``, possibly of a later release, while there is a ``bottleneck``
     old_code: OldCode | None = None
     former_releases: list[str] = []  # those that reloads have replaced within ``releases.ROLLOUT_SECONDS``
     reloading: bool = False  # it is loading new code

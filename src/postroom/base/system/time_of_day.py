@@ -2,8 +2,7 @@
 
 import math
 import time
-
-from .suite_warning import warn
+import warnings
 
 _earliest = -math.inf
 _last_distinct = 0.0
@@ -39,8 +38,10 @@ def warn_if_advanced(queue: str, option: str) -> None:
     """Warns that a due time is converted to a delay by a clock that is behind. Only the test knows whether it has
     meant a fixed time or a time relative to its own clock."""
     if is_advanced():
-        warn(
+        warnings.warn(
             f"{option} for queue {queue!r} is measured from this test's clock, which advance() has not moved. A job "
             "for a fixed time will therefore run late. After each advance(), move your clock by the same duration, "
-            "with shift() in time-machine or tick() in freezegun."
+            "with shift() in time-machine or tick() in freezegun.",
+            RuntimeWarning,
+            stacklevel=1,
         )

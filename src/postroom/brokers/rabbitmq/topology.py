@@ -209,7 +209,7 @@ async def check_queue(connection: AMQPConnection, queue: str) -> str | None:
 
 async def declare_shards(connection: AMQPConnection, queue: str) -> bool:
     """Declares a queue's shards and its members queue. Returns whether delayed events are known to reach the shards:
-    False if another account declares them, perhaps with release 0.1. Raises BrokerError."""
+    False if another account has declared them, perhaps with release 0.1. Raises BrokerError."""
     arguments = {**_main_arguments(queue), "x-single-active-consumer": True}
     declarations = [
         queue_declaration(name, arguments, [(EXCHANGE, name), (delays.KNOWN, delays.due_binding(name))])

@@ -99,7 +99,7 @@ class QueueDeclaration(HandlerOptions, frozen=True, kw_only=True, array_like=Tru
     policy: QueuePolicy = QueuePolicy()
     jobs: dict[str, JobDeclaration] | None = None
     tick_headers: Headers = msgspec.field(default_factory=dict)
-    role: QueueRole | None = None  # None from an executor of release 0.5 or earlier
+    role: QueueRole = QueueRole.JOB
     declared_timeouts: dict[str, float] = msgspec.field(default_factory=dict)  # by the names of its jobs
     declared_by: DeclaredBy = DeclaredBy.JOB
     traits: QueueTraits = QueueTraits()

@@ -288,11 +288,10 @@ class OutboxDatabase:
             files.leave(relay)
 
     def relays(self) -> int:
-        """Returns how many relays have a recent heartbeat. Those of release 0.5 and earlier have rows on SQLite
-        too."""
-        rows = int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._recent_heartbeat_sql()}"))  # noqa: S608
-        files = self._heartbeat_files()
-        return rows + (files.count() if files else 0)
+        """Returns how many relays have a recent heartbeat."""
+        if files := self._heartbeat_files():
+            return files.count()
+        return int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._recent_heartbeat_sql()}"))  # noqa: S608
 
     def _is_alive(self, relay: str) -> bool:
         if files := self._heartbeat_files():

@@ -30,7 +30,7 @@ class Specification(Struct, frozen=True):
             if reason is None:
                 parser = option.other_parsers.get(api, option.parser)
                 values[name] = value if value is option.default else parser(f"{subject}: {name}", value)
-            elif value not in (option.default, ""):  # These ask for nothing, and release 0.7 has accepted them.
+            elif value not in (option.default, ""):  # These ask for nothing.
                 raise DeclarationError(f"{subject} cannot have {name}: {reason}")
         return cls(values)
 

@@ -95,7 +95,7 @@ def schedule_after(
     old: StoredSchedule | None, event: ScheduleEvent, made_at: float, marks: Marks, now: datetime
 ) -> StoredSchedule | None:
     """Returns a schedule after a change that ``marks`` include, or None if there is none then. Marks from before the
-    change do not count, because a worker of release 0.5 changes a schedule without them."""
+    change do not count, because release 0.5 has stored changes without them."""
     if marks.is_deleted and marks.defined_at >= made_at:
         return None
     new = old

@@ -41,18 +41,19 @@ def test_handlers_that_depend_on_their_thread_lose_no_attempt_beside_others(stag
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "queues",
-    [("signals", "connection_of_import"), ("signals_in_start", "signals")],
-)
-def test_two_handlers_that_need_the_main_thread_get_an_executor_each(either: Stage, queues: tuple[str, str]) -> None:
+@pytest.mark.parametrize("other", ["connection_of_import", "signals_in_start"])
+def test_two_handlers_that_need_the_main_thread_at_once_get_an_executor_each(either: Stage, other: str) -> None:
     stage = either
-    for queue in queues:
-        stage.publish(queue, 1)
-    consumer = stage.consumer("--queue", queues[0], "--queue", queues[1], app=APP)
+    queues = "signals", other
+    stage.publish("signals", 2)
+    consumer = stage.consumer("--queue", "signals", "--queue", other, app=APP)
+    stage.until(lambda: stage.ns("begin"))
+    stage.publish(other, 1)
+    stage.until(lambda: other in stage.ns())
+    stage.open_gate()
     stage.until(lambda: set(stage.ns()) == set(queues) and all(map(stage.empty, queues)))
     assert "attempt 1 failed" not in stage.log()
-    stage.until(lambda: len(children(consumer.pid)) == 2)
+    assert len({effect["pid"] for effect in stage.effects("end")}) == 2
     assert stage.stop(consumer) == 0
 
 

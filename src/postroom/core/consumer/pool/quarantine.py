@@ -14,8 +14,7 @@ the pool. Those of its own queue stay, because bad input often comes in series.
 Just before a marked event starts, the broker records the start. If the event is then redelivered, that counts as a
 crash. A redelivery alone proves nothing: lost connections and cancelled subscriptions also return unstarted events.
 
-Release 0.2 and earlier count every redelivery of a marked event as a crash. So a consumer holds only one marked
-event, and starts it only after it has rescheduled the others with a short delay.
+A consumer holds only one marked event, and starts it only after it has rescheduled the others with a short delay.
 """
 
 import asyncio

@@ -269,7 +269,6 @@ class StatusReporter:
             occupants=[] if running else self._occupants(queue, pool, running_by_queue),
             commonest_name=self._commonest_name(queue, running),
             bottleneck=bottleneck,
-            declared_by=queue.declaration.declared_by if bottleneck else "",
             traits=queue.declaration.traits if bottleneck else None,
             keys=backlog,
             key_means=queue.timing.key_means,

@@ -110,7 +110,6 @@ function open(options, granted) {
   let mounted = false; // the application serves the events itself, and checks the login at each request
   let address = options.url === undefined ? "" : serverAddress(options.url, location, scoped);
   let needsToken = !address || (scoped && !token);
-  let legacy = false; // this attempt uses the cookie, as live servers of release 0.3 and earlier need it
   let switching = false; // the connection was ended only to continue with a new token
   let refusals = 0; // of a token, in a row
   let renewals = Promise.resolve(false); // the latest request for a token
@@ -147,7 +146,7 @@ function open(options, granted) {
   };
 
   /** @returns {Credentials} */
-  const credentials = () => ({ token: legacy ? undefined : token, headers: mounted ? headers : undefined });
+  const credentials = () => ({ token, headers: mounted ? headers : undefined });
 
   /** Sends an event, and returns the answer; nothing if the connection is lost. @param {string} text */
   const ask = async (text) => {
@@ -264,7 +263,7 @@ function open(options, granted) {
     token = grant.token;
     mounted = rank(grant.transport) > 0;
     lease = grant.lease ?? lease;
-    needsToken = legacy = false;
+    needsToken = false;
     refusals = 0;
     renewAfter(0.6);
     if (grant.user !== undefined && grant.user !== user) {
@@ -322,7 +321,6 @@ function open(options, granted) {
       if (!transport) tabs.leave();
       let leads = true;
       let heard = false;
-      let interrupted = false;
       const began = Date.now();
       try {
         leads = !transport || tabs.lead();
@@ -331,7 +329,6 @@ function open(options, granted) {
         const at = new URL(address);
         if (!waits || (transport === 2 && state !== "connected")) at.searchParams.set("now", ""); // answered at once
         if (position) at.searchParams.set("since", position);
-        if (legacy) at.searchParams.set("legacy", "");
         const chosen = waits ? transport : 2;
         const alive = watchdog(() => connection.abort(), OPENS[chosen]);
         const listen = (/** @type {Message | Answer} */ message) => {
@@ -345,7 +342,6 @@ function open(options, granted) {
           pause = await TRANSPORTS[chosen](at, credentials(), connection.signal, listen, (opened) => (socket = opened));
         } finally {
           alive.stop();
-          interrupted = connection.signal.aborted;
           connection.abort(); // or a stream that cannot be read stays open
         }
         if (!waits || (first === 2 && !options.transport)) pause ||= PAUSE; // the application's CORS rules may hide the server's
@@ -367,9 +363,6 @@ function open(options, granted) {
       if (switching || needsToken) continue;
       if (transport && leads && tabs.follows()) continue; // another tab has taken over
       change("connecting");
-      // A browser does not say why an attempt has failed. A current server refuses this second one.
-      legacy = Boolean(token) && !legacy && !scoped && !heard && !interrupted;
-      if (legacy) continue;
       // Some networks let no WebSocket through, and some no stream. One that has worked will work again.
       if (!heard && ++failures % 2 === 0 && leads && navigator.onLine) {
         transport = (transport + 1) % TRANSPORTS.length || first;
