@@ -14,7 +14,7 @@ from postroom import queue_json_publish
 from postroom.errors import NotPublished
 from postroom.processors import publisher
 from postroom.processors.activity.chart import TOP, _round_up, bar_chart
-from postroom.processors.activity.keep import forget
+from postroom.processors.activity.keep import delete_old, forget
 from postroom.processors.activity.models import ActiveUser, PageDay, Person, UserActivity, UserActivityInterval
 from postroom.processors.activity.queues import Views, user_activity
 from postroom.processors.activity.record import publish_views, record_view
@@ -135,7 +135,8 @@ def test_what_is_old_is_deleted(postroom, settings):
     assert Person.objects.count() == 2
     settings.ACTIVITY_KEPT = 30
     queue_json_publish(user_activity, [views(3, time.time() - 100 * DAY), views(2, time.time())])
-    postroom.drain()  # a new worker, which begins by deleting
+    postroom.drain()
+    delete_old()
     assert set(Person.objects.values_list("user", flat=True)) == {"2"}
     assert set(UserActivity.objects.values_list("user", flat=True)) == {"2"}
     assert PageDay.objects.count() == 1

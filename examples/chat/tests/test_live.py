@@ -34,10 +34,10 @@ def test_a_page_starts_where_its_data_end(as_ada, ada, team, settings):
 @pytest.mark.medium
 def test_an_open_page_renews_its_token_until_its_user_signs_out(as_ada, ada, settings):
     page = json.loads(re.search(r'id="postroom-live"[^>]*>(.*?)<', as_ada.get(PAGE).content.decode())[1])
-    assert as_ada.get(page["renew"]).content.decode() == page["rights"]  # nothing has changed
+    assert as_ada.get(page["renew"]).json()["rights"] == page["rights"]  # nothing has changed
     assert claims(as_ada, settings).user == str(ada.pk)
     Membership.objects.create(team=Team.objects.create(name="Others", slug="others"), user=ada)
-    assert as_ada.get(page["renew"]).content.decode() != page["rights"]
+    assert as_ada.get(page["renew"]).json()["rights"] != page["rights"]
     as_ada.post("/sign-out/")
     assert as_ada.cookies["postroom_live"].value == ""
     assert as_ada.get("/postroom-live-token").status_code == 403
@@ -63,8 +63,10 @@ def test_signing_out_concerns_all_pages_of_this_session_and_no_other(as_ada, ada
 def test_a_page_cannot_ask_for_the_channel_of_another_team(as_ada, team, settings):
     foreign = Team.objects.create(name="Others", slug="others").channels.create(name="secret")
     for channel, allowed in ((team.channels.first(), True), (foreign, False)):
-        as_ada.get("/postroom-live-token", {"scope": json.dumps({"channel": str(channel.pk)})})
-        assert (f"channel:{channel.pk}" in claims(as_ada, settings).audiences) == allowed
+        grant = as_ada.get("/postroom-live-token", {"scope": json.dumps({"channel": str(channel.pk)})}).json()
+        cookies = {name: cookie.value for name, cookie in as_ada.cookies.items()}
+        audiences = check(settings.SECRET_KEY, grant["token"], cookies.get).audiences
+        assert (f"channel:{channel.pk}" in audiences) == allowed
 
 
 def test_who_is_not_signed_in_hears_nothing(team):

@@ -14,7 +14,10 @@ Remedy = str | Callable[[QueueTraits], str]
 
 
 def _raise_size_or_add_worker(queue: QueueTraits) -> str:
-    return advice.raise_size(queue) or "start another worker"
+    remedy = advice.raise_size(queue) or "start another worker"
+    if queue.declared_by == DeclaredBy.ASSIGN_QUEUE and not {"concurrency", "processes"}.intersection(queue.given):
+        return f"{remedy}, unless its events must run in order"
+    return remedy
 
 
 def _raise_default_ceiling(queue: QueueTraits) -> str:

@@ -100,7 +100,7 @@ class Settings(Struct):
     history_days: float | None = None
     history_size: int | None = None
     keep_details: DetailLevel = DetailLevel.NOTHING
-    worker: bool = True
+    worker: bool | None = None
     base_dir: str = ""
     sources: dict[str, str] = {}
 

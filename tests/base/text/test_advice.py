@@ -44,7 +44,7 @@ def test_advice_follows_the_declaration() -> None:
     assert reason("own", Bottleneck.FAILURES).endswith("set limit= or rate= on the job")
     assert reason("capped", Bottleneck.SQLITE).endswith("replace max_concurrency= with processes= on the job")
     assert reason("shared", Bottleneck.FAILURES).endswith("set limit= or rate= on the Queue")
-    assert reason("assigned", Bottleneck.DECLARED).endswith("concurrency= or processes= in assign_queue")
+    assert reason("assigned", Bottleneck.DECLARED).endswith("assign_queue, unless its events must run in order")
     assert "concurrency" not in reason("batches", Bottleneck.DECLARED)
 
 

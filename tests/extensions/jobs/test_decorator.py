@@ -163,7 +163,7 @@ def test_all_options_of_the_underlying_functions_are_known():
         return {each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
 
     assert (
-        set(EnqueueOptions.__annotations__) - {"job_id"}
+        set(EnqueueOptions.__annotations__) - {"job_id"} | {"event_id"}
         == set(PublishOptions.__struct_fields__)
         == options(queue_json_publish) | {"replace"}
     )

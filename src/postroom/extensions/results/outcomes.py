@@ -203,7 +203,7 @@ def _store_result(assignment: Assignment, attempt: Attempt, result: Any) -> None
     event = attempt.messages[0]
     result_type = declared_result_type(getattr(assignment.target, "function", None))
     value = result_type.store(result, max(MAX_REPLY_BYTES, queue.max_bytes))
-    source = write_note(value)
+    source = write_note(value, result)
     if value.problem:
         log.error("job %s %s is done, but %s", queue.name, event.id, source)
     rows = retrying_outcomes(queue.name, event.epoch)

@@ -35,4 +35,7 @@ def mark_as_failed(queue: str, task_id: str, error: BaseException, may_be_runnin
         return
     result.errors.append(to_task_error(error))
     save(result, task_queue.backend.keep)
-    task_finished.send_robust(type(task_queue.backend), task_result=result)
+    try:
+        raise error
+    except BaseException:  # noqa: BLE001 - Django's receiver logs the exception that is being handled.
+        task_finished.send_robust(type(task_queue.backend), task_result=result)

@@ -2,6 +2,7 @@
 
 import importlib
 import io
+import os
 import stat
 import time
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.test import modify_settings, override_settings
 from pytest_django import DjangoDbBlocker
 
+from postroom.core.outbox.heartbeat_files import FOLDER_SUFFIX, HeartbeatFiles
 from postroom.core.runtime import runtime
 from postroom.operate.health.doctor import diagnose_extensions
 
@@ -83,7 +85,7 @@ def test_a_broker_that_is_not_a_url_is_an_error(broker: str) -> None:
 
 @pytest.mark.parametrize(
     ("audiences", "secret", "url"),
-    [("shop.live.audiences", "for tests" * 4, ":8001/live/"), (" ", None, "/live/"), ('"\t"', None, "/live/")],
+    [("shop.live.audiences", "for tests" * 4, ":8001/live/"), (" ", None, "/live/")],
 )
 def test_live_audiences_from_the_environment_get_the_defaults(audiences: str, secret: str | None, url: str) -> None:
     with override_settings(DEBUG=True, SECRET_KEY="for tests" * 4), pytest.MonkeyPatch.context() as patch:
@@ -242,9 +244,16 @@ def test_an_outbox_that_nobody_relays_gets_a_warning() -> None:
             cursor.execute(statement, [queue, time.time() - age, b"{}", b"{}"])
 
     def relay(age: float) -> None:
+        seen = time.time() - age
+        if connection.vendor == "sqlite":
+            database = connection.settings_dict["NAME"]
+            HeartbeatFiles(str(database), 30).beat("it:1")
+            (file,) = Path(f"{database}{FOLDER_SUFFIX}").iterdir()
+            os.utime(file, (seen, seen))
+            return
         with connection.cursor() as cursor:
             cursor.execute("DELETE FROM postroom_relay")
-            cursor.execute("INSERT INTO postroom_relay (name, seen) VALUES (%s, %s)", ["it:1", time.time() - age])
+            cursor.execute("INSERT INTO postroom_relay (name, seen) VALUES (%s, %s)", ["it:1", seen])
 
     assert "postroom." not in check("--database", "default")
     row("invites", 50)

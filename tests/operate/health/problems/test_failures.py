@@ -64,7 +64,7 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     time.sleep(20)
     description = problems(simulated)[CheckState.BACKLOG_BURST].what
     assert "which ended 20 seconds ago. 200 of 200 sampled jobs are import_row" in description
-    assert "runs 1 job at a time, as declared. Raise concurrency= or processes= in assign_queue." in description
+    assert "runs 1 job at a time, as declared. Raise concurrency= or processes= in assign_queue," in description
     simulated.publish("plain", {})
     assert re.search(r"about \S+ arrived", problems(simulated)[CheckState.BACKLOG_BURST].what)
 
