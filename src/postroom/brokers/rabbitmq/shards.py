@@ -34,7 +34,6 @@ from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
 from .subscription import RabbitMQSubscription, SubscriptionOwner, Tag, may_lack_leader
-from .window import FixedWindows
 
 SHARD_PREFETCH: Final = 256
 """The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
@@ -71,8 +70,6 @@ class Shard(RabbitMQSubscription):
     closes the channel, which requeues all deliveries in order. Cancelling the consumer, lowering the prefetch or
     requeueing a single event could let another consumer get the later events of a key before the earlier ones."""
 
-    windows_class = FixedWindows
-
     def __init__(self, queue: str, events_of: str, session: SubscriptionOwner) -> None:
         self._kept: list[Delivery] = []  # events that the listener gave back, or never got
         self._leaving = False
@@ -84,6 +81,7 @@ class Shard(RabbitMQSubscription):
         self._taken_over = 0.0  # when the former consumer has stopped its events, by the loop's clock
         self._urgent_keys = (topology.urgent(queue).encode(), delays.word(topology.urgent(queue)).encode())
         super().__init__(queue, session)
+        self.windows.update(is_shard=True)
         self.events_of = events_of
         self.received = False  # an event has arrived since the last rebalancing
         self.is_offered = False  # the next subscription follows an offer, which other sessions may accept too
@@ -92,7 +90,9 @@ class Shard(RabbitMQSubscription):
     @property
     def idle(self) -> bool:
         """Whether this session does not consume the shard. A channel may be left from an abandoned attempt."""
-        return self.wanted is None and self.windows.limit is None and not (self._leaving or self.unresponsive)
+        return (
+            self.wanted is None and self.windows.demand.prefetch is None and not (self._leaving or self.unresponsive)
+        )
 
     @property
     def in_hand(self) -> int:
@@ -123,7 +123,7 @@ class Shard(RabbitMQSubscription):
         """Waits until the shard has all acknowledgements (see ``Channel.close``), and cancels the consumer of urgent
         events. Cancelling the shard's own consumer would requeue its deliveries in flight ahead of the rest, so this
         adds a standby consumer and cancels that."""
-        if self.windows.main.size:
+        if self.windows.main.consumers:
             standby = self._next_tag()
             await channel.call("basic_consume", queue=self.queue, consumer_tag=standby)
             await channel.call("basic_cancel", consumer_tag=standby)
@@ -213,7 +213,7 @@ class Shard(RabbitMQSubscription):
 
     async def _change(self, limit: int | None) -> None:
         """Takes the shard with this prefetch, or gives it up if it has been taken."""
-        if self.windows.limit is None:
+        if self.windows.demand.prefetch is None:
             await super()._change(limit)
             return
         channel = self._get_channel()

@@ -19,7 +19,7 @@ from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeo
 from .amqp.frames import Delivered
 from .connecting import backoffs
 from .returns import ReturnNotes
-from .window import ResizeTimer, Window, Windows
+from .window import Window, Windows
 
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
 QUIET_TIMEOUT: Final = 0.05  # seconds in which the deliveries in flight arrive
@@ -99,14 +99,12 @@ class RetryTimer:
 class RabbitMQSubscription:
     """Consumes one queue. The session sets ``wanted`` to a prefetch, or to None to stop, and ``align`` applies it."""
 
-    windows_class = Windows
-
     def __init__(self, queue: str, session: SubscriptionOwner) -> None:
         self.queue = queue
         self.position = 0  # among the session's subscriptions, which decides its connection
         self.events_of = queue  # the queue's name for the listener
         self.wanted: int | None = None
-        self.windows = self.windows_class(queue)
+        self.windows = Windows(queue, self._resize_soon)
         self.pause = Pause()
         self.retry = RetryTimer()
         self.form: str | None = None  # set if the queue is known to be adopted
@@ -118,7 +116,6 @@ class RabbitMQSubscription:
         self._declaring_urgent = asyncio.Lock()  # keeps the callers of ``ensure_urgent`` in order
         self._consumers = 0
         self._ack_sender = AckSender(lambda: self._channel, self._is_lowering_prefetch)
-        self._resize_timer = ResizeTimer(self.windows, lambda: session.realign(self))
         self._channel: Channel | None = None
         self._may_not_take_urgent = False
         self._clear()
@@ -128,9 +125,8 @@ class RabbitMQSubscription:
         self.windows.clear()
         self._is_urgent_declared: bool | None = None  # not tried yet
         if self._may_not_take_urgent:
-            self.windows.has_urgent = False
-        self._resize_timer.is_due = False
-        self._resize_timer.cancel()
+            self.windows.update(has_urgent=False)
+        self._must_resize = False
         self._is_replacing_consumers = False
         self._acks = Acks()
         self._ack_sender.reset(self._acks)
@@ -176,18 +172,18 @@ class RabbitMQSubscription:
     @property
     def aligned(self) -> bool:
         """Whether the prefetch in RabbitMQ matches ``wanted`` and ``pause``."""
-        return not self._align_lock.locked() and self.windows.limit == self._target
+        return not self._align_lock.locked() and self.windows.demand.prefetch == self._target
 
     def _is_lowering_prefetch(self) -> bool:
-        return self.wanted is not None and self.wanted < (self.windows.limit or 0)
+        return self.wanted is not None and self.wanted < (self.windows.demand.prefetch or 0)
 
     @property
     def free(self) -> bool:
         """Whether the subscription is active and below its prefetch, so that RabbitMQ may deliver more."""
-        return self.windows.limit is not None and self.aligned and not self._is_full(self.windows.main)
+        return self.windows.demand.prefetch is not None and self.aligned and not self._is_full(self.windows.main)
 
     def _is_full(self, window: Window) -> bool:
-        return len(window.received) + self._acks.unsent >= window.size
+        return len(window.deliveries) + self._acks.unsent >= window.prefetch
 
     # Subscribing
 
@@ -201,20 +197,20 @@ class RabbitMQSubscription:
                     if limit is None:
                         return
                     await self._open(connection)
-                elif self.windows.has_urgent is None and limit is not None:
+                elif self.windows.demand.has_urgent is None and limit is not None:
                     await self._find_urgent(connection)
-                elif self.windows.limit != limit:
+                elif self.windows.demand.prefetch != limit:
                     await self._change(limit)
-                elif self._resize_timer.is_due:
+                elif self._must_resize:
                     await self._resize()
                 elif self._returning:  # Any earlier, RabbitMQ would deliver them here again.
                     await self._requeue()
-                elif small_window := self.windows.find_too_small():
-                    await self._grow(small_window)
+                elif small_windows := self.windows.find(lambda plan: plan.must_grow):
+                    await self._grow(small_windows[0])
                 else:
                     self._ack_sender.is_holding_back = False
                     self._ack_sender.send_soon()
-                    self._resize_timer.watch(self._acks.in_hand)
+                    self.windows.start_timer()
                     return
 
     async def _open(self, connection: AMQPConnection) -> None:
@@ -230,7 +226,7 @@ class RabbitMQSubscription:
     async def _declare(self, connection: AMQPConnection) -> None:
         form = await topology.declare_queue(connection, self.queue)
         self.form = form or (adoption.CLASSIC if self._has_refused_timeout else None)
-        self.windows.is_classic = self.form == adoption.CLASSIC
+        self.windows.update(is_classic=self.form == adoption.CLASSIC)
 
     def _on_lost(self, channel: Channel, why: str) -> None:
         if channel is self._channel:
@@ -245,14 +241,14 @@ class RabbitMQSubscription:
     def look_for_urgent(self) -> None:
         """Makes the next ``align`` check whether the urgent queue has been created."""
         if not self._may_not_take_urgent:
-            self.windows.has_urgent = self.windows.has_urgent or None
+            self.windows.update(has_urgent=self.windows.demand.has_urgent or None)
 
     async def ensure_urgent(self, connect: Callable[[], Awaitable[AMQPConnection]]) -> bool:
         """Declares the urgent queue if necessary, and returns whether this account can use it."""
         async with self._declaring_urgent:
             if self._may_not_take_urgent:
                 return False
-            if self.windows.has_urgent:
+            if self.windows.demand.has_urgent:
                 return True
             if self._is_urgent_declared is None:
                 with suppress(BrokerError, SettingsError):
@@ -261,35 +257,39 @@ class RabbitMQSubscription:
 
     async def _find_urgent(self, connection: AMQPConnection) -> None:
         name = self.windows.urgent.queue
-        self.windows.has_urgent = await self._session.may_use(connection, name)
-        if self.windows.has_urgent:  # The first urgent publish creates that queue, at any time.
+        self.windows.update(has_urgent=await self._session.may_use(connection, name))
+        if self.windows.demand.has_urgent:  # The first urgent publish creates that queue, at any time.
             await topology.wait_until_started(connection, name)
 
     async def _change(self, limit: int | None) -> None:
         """Puts a new prefetch into force, or cancels all AMQP consumers. Held deliveries stay valid."""
-        self.windows.limit = limit
-        self._resize_timer.is_due = limit is not None
+        self.windows.update(prefetch=limit)
+        self._must_resize = limit is not None
         if limit is None:
             await self._cancel(self.windows.urgent)
             await self._cancel(self.windows.main)
 
     # The size of the windows
 
+    def _resize_soon(self) -> None:
+        self._must_resize = True
+        self._session.realign(self)
+
     async def _resize(self) -> None:
-        self._resize_timer.is_due = False
-        for window in self.windows.find_outdated():
+        self._must_resize = False
+        for window in self.windows.find(lambda plan: plan.is_outdated):
             await self._replace_consumers(window)
 
     async def _grow(self, window: Window) -> None:
-        if self.windows.may_add_consumer(window):
-            await self._consume(window, self.windows.allowance(window) - window.capacity)
+        if prefetch := self.windows.plan(window).addition:
+            await self._consume(window, prefetch)
         else:
             await self._replace_consumers(window)
         self._ack_sender.is_holding_back = False
         self._ack_sender.send()  # The window may go on growing for a while.
 
     async def _replace_consumers(self, window: Window) -> None:
-        """Replaces the window's consumers by one that has the room which is left.
+        """Replaces the window's consumers by the one of its plan.
 
         Acknowledgements are held back meanwhile, so that the old consumers get no new events. RabbitMQ would requeue
         those that are in flight to a cancelled consumer.
@@ -298,27 +298,28 @@ class RabbitMQSubscription:
         self._is_replacing_consumers = True
         try:
             await self._wait_until_quiet(window)
-            old_consumers = list(window.prefetches)
-            room = self.windows.room(window)
-            if room:
-                await self._consume(window, room)
+            old_consumers = list(window.consumers)
+            if prefetch := self.windows.plan(window).prefetch:
+                await self._consume(window, prefetch)
             await self._cancel(window, old_consumers)
         finally:
             self._is_replacing_consumers = False
-        self._resize_timer.is_due |= self.windows.is_too_large(window)  # An old consumer may have received more.
+        self._must_resize |= self.windows.plan(window).must_shrink  # An old consumer may have received more.
 
     async def _wait_until_quiet(self, window: Window) -> None:
         """Waits briefly until no delivery can be in flight, and until quick events have left their room."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + QUIET_TIMEOUT
-        while loop.time() < deadline and (not self._is_full(window) or window.in_hand > self.windows.slot_count):
+        while loop.time() < deadline and (
+            not self._is_full(window) or window.in_hand > self.windows.demand.slot_count
+        ):
             await asyncio.sleep(QUIET_INTERVAL)
 
     def _room_changed(self) -> None:
         """Lets a window grow if an event has left room that no consumer has. Other changes wait for a standstill."""
-        self._resize_timer.cancel()
-        if self.windows.find_too_small() is None:
-            self._resize_timer.watch(self._acks.in_hand)
+        self.windows.stop_timer()
+        if not self.windows.find(lambda plan: plan.must_grow):
+            self.windows.start_timer()
         elif not self._ack_sender.is_holding_back:
             # An acknowledgement triggers the next delivery. Hold it back until that can be an urgent event.
             self._ack_sender.is_holding_back = True
@@ -334,7 +335,7 @@ class RabbitMQSubscription:
     async def _consume(self, window: Window, prefetch: int) -> None:
         """Adds a consumer to the window."""
         # RabbitMQ 4.3 refuses this argument for a classic queue.
-        is_classic = self.windows.is_classic and window.queue == self.queue
+        is_classic = self.windows.demand.is_classic and window.queue == self.queue
         arguments = {} if is_classic else {"x-consumer-timeout": CONSUMER_TIMEOUT}
         channel = self._get_channel()
         await channel.call("basic_qos", prefetch_count=prefetch)
@@ -352,7 +353,7 @@ class RabbitMQSubscription:
 
     async def _cancel(self, window: Window, consumers: list[bytes] | None = None) -> None:
         """Cancels these consumers of the window, or all. Deliveries in flight arrive or count as redelivered."""
-        for consumer in list(window.prefetches) if consumers is None else consumers:
+        for consumer in list(window.consumers) if consumers is None else consumers:
             channel = self._get_channel()
             await channel.call("basic_cancel", consumer_tag=consumer.decode())
             window.remove_consumer(consumer, channel.connection.loop.time())
@@ -370,10 +371,8 @@ class RabbitMQSubscription:
         self._acks.delivered([raw_message[0] for raw_message in delivered])
         deliveries = []
         has_doubts = False
-        main_window, urgent_window = self.windows.main, self.windows.urgent
         for tag, properties, body, key, redelivered, consumer in delivered:
-            window = urgent_window if consumer in urgent_window.prefetches else main_window
-            window.received[tag] = consumer
+            self.windows.receive(tag, consumer)
             decoded = messages.decode(properties, body)
             message, count = decoded.message, decoded.returns
             delivery = Delivery(self.events_of, message, count, Tag(self, channel, tag, count), named=decoded.named)
@@ -437,8 +436,7 @@ class RabbitMQSubscription:
             numbers = [tag.number for tag in tags if tag.channel is channel]
             now = channel.connection.loop.time()
             self._acks.finish(numbers, now)
-            self.windows.finished_count += len(numbers)
-            self.windows.settle(numbers, now)
+            self.windows.settle(numbers, now, are_finished=True)
             self._room_changed()
             self._ack_sender.send_soon()
 
@@ -451,8 +449,7 @@ class RabbitMQSubscription:
             self.finish([tag])
         else:
             channel.ack(tag.number)
-            self.windows.finished_count += 1
-            self._drop([tag.number])
+            self._drop([tag.number], are_finished=True)
 
     def reject(self, tag: Tag) -> None:
         """Rejects a delivery, so that RabbitMQ dead-letters it unchanged."""
@@ -463,7 +460,7 @@ class RabbitMQSubscription:
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         """Has ``align`` requeue the deliveries, after it has shrunk a window through which too many would return."""
         self._returning += [delivery for delivery in deliveries if self.holds(delivery.tag)]
-        self._resize_timer.is_due |= self.windows.has_too_large
+        self._must_resize |= bool(self.windows.find(lambda plan: plan.must_shrink))
         self._session.realign(self)
 
     async def _requeue(self) -> None:
@@ -476,7 +473,7 @@ class RabbitMQSubscription:
         deliveries = sorted(self._returning, key=lambda delivery: delivery.tag.number)
         self._returning = []
         await self._session.return_notes.note_returned(deliveries)
-        while self.windows.limit is None and len(deliveries) > REQUEUE_BATCH_SIZE:
+        while self.windows.demand.prefetch is None and len(deliveries) > REQUEUE_BATCH_SIZE:
             self._requeue_now(deliveries[:REQUEUE_BATCH_SIZE])
             del deliveries[:REQUEUE_BATCH_SIZE]
             await asyncio.sleep(REQUEUE_INTERVAL)
@@ -496,11 +493,11 @@ class RabbitMQSubscription:
             channel.connection.write([frames.requeue(channel.number, number) for number in numbers])
             self._drop(numbers)
 
-    def _drop(self, numbers: list[int]) -> None:
+    def _drop(self, numbers: list[int], *, are_finished: bool = False) -> None:
         """Forgets deliveries that were settled one by one."""
         for number in numbers:
             self._acks.drop(number)
-        self.windows.settle(numbers, asyncio.get_running_loop().time())
+        self.windows.settle(numbers, asyncio.get_running_loop().time(), are_finished=are_finished)
         self._room_changed()
 
     async def close(self) -> None:
