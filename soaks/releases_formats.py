@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from testbed.postgres import Postgres
-from testbed.rabbit import RabbitNode
+from testbed.rabbit import RabbitNode, kill_group
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, scene, until
 from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT
@@ -22,25 +22,32 @@ FIRST_WITH_POSTGRESQL = 2
 BEGUN = {
     1: ("attempt 1", "burial", "once", "finished Django task"),
     2: ("first step", "parallel step 1", "parallel step 2", "step before the sleep"),
-    3: ("finished Celery task",),
+    3: ("finished Celery task", "kept argument"),
 }
 """What the first source's worker does."""
 WAITING = {
-    1: ("waiting", "short delay", "outbox", "waiting Django task", "mail"),
+    1: ("waiting", "short delay", "outbox", "waiting Django task", "mail", "inbound mail", "unique key", "limit key"),
     2: ("urgent", "step after the sleep"),
     3: ("job", "waiting Celery task"),
     4: ("job on a shared queue",),
-    5: ("positional argument", "secret"),
+    5: ("positional argument", "secret", "fair key"),
     8: ("Django task with its own queue",),
+    10: ("mail about errors",),
 }
 """What the second source's worker does by itself."""
 HELD = {
-    1: ("dead letter", "attempt 2", "long delay", "paused", "Django's schedule"),
+    1: ("dead letter", "attempt 2", "long delay", "paused", "Django's schedule", "token"),
     2: ("result of finished Django task", "kept result", "last step"),
     3: ("result of finished Celery task",),
+    4: ("bound-token",),
     5: ("stored schedule", "output"),
+    6: ("cause of the hold", "held key"),
+    7: ("paused key",),
 }
 """What must not happen before the application's ``finish``."""
+ORPHANED = {4: ("start of the orphan",)}
+"""What a worker of the first source is killed in, and no worker may start again."""
+NOT_ON_RABBITMQ = ("fair key", "cause of the hold", "held key", "paused key")
 ORDERED = [str(number) for number in range(10)]
 
 
@@ -104,6 +111,11 @@ class _Handover:
         self._run(APP, "begin")
         self._expect(BEGUN)
         self._stop(worker)
+        if self._release >= min(ORPHANED):
+            self._run(APP, "hang")
+            worker = self._start("django", "process_queue", "--queue_name", "celery.orphans")
+            self._expect(ORPHANED)
+            kill_group(worker)
         self._run(APP, "leave")
         self._run(APP, "crash")
 
@@ -127,6 +139,8 @@ class _Handover:
     def _expect(self, effects: dict[int, tuple[str, ...]]) -> None:
         """Waits for these effects. Each must happen once, and nothing else may have happened."""
         self._expected.update(name for first, names in effects.items() if first <= self._release for name in names)
+        if self._here.url.startswith("amqp"):
+            self._expected -= Counter(NOT_ON_RABBITMQ)
         until(lambda: Counter(self._here.effects()) >= self._expected, TIMEOUT)
         noted = Counter(self._here.effects())
         if noted != self._expected:

@@ -6,6 +6,8 @@ from pathlib import Path
 FOLDER = Path(os.environ["SCENE_FOLDER"])
 RELEASE = int(os.environ["FORMATS_RELEASE"])
 """The project uses only what this release had. The number is 5 for release 0.5."""
+HAS_TABLES = not os.environ["POSTROOM_BROKER"].startswith("amqp")
+"""False on RabbitMQ, which stores no holds, changed limits, fair keys or details."""
 
 
 def note(effect: str, file: str = "effects") -> None:

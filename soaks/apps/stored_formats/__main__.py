@@ -1,4 +1,4 @@
-"""One source runs ``begin``, ``leave`` and ``crash``, and another runs ``finish`` and ``check``.
+"""One source runs ``begin``, ``hang``, ``leave`` and ``crash``, and another runs ``finish`` and ``check``.
 
 The argument names the function to call."""
 
@@ -16,17 +16,24 @@ from django.db import connection, transaction
 
 import postroom
 from postroom import queue_json_publish
+from postroom.live import token
 from testbed.waiting import TIMEOUT, eventually
 
-from . import FOLDER, RELEASE, note
+from . import FOLDER, HAS_TABLES, RELEASE, note
 
 django.setup()
 
+from django.contrib.auth.models import Group  # noqa: E402
+
 from postroom.django.schedules.models import Schedule  # noqa: E402
+from postroom.processors.inbound_mail.accept import accept  # noqa: E402
+from postroom.processors.inbound_mail.addresses import address_for  # noqa: E402
 
 from . import tasks, workers  # noqa: E402
 
 IDS = FOLDER / "ids.json"
+TOKENS = FOLDER / "tokens.json"
+SECRET = "for a soak"
 RARELY = "0 7 29 2 *"
 SHORT_DELAY = 8
 
@@ -44,15 +51,24 @@ def begin() -> None:
         eventually(lambda: postroom.event_status("sales", "sale").state == "waiting")
     if RELEASE >= 3:
         ids["celery"] = tasks.celery_task.delay("finished Celery task").id
+        ids["detailed"] = workers.detailed.enqueue("kept argument")
     if RELEASE >= 5:
         workers.schedules.set("rarely", workers.call, {"effect": "stored schedule"}, every=postroom.cron(RARELY))
         ids["answer"] = workers.answer.enqueue()
         workers.answer.result(ids["answer"], timeout=TIMEOUT)
         eventually(lambda: workers.schedules.get("rarely") is not None)
+    if RELEASE >= 6 and HAS_TABLES:
+        queue_json_publish("limited", {"key": "held", "effect": "cause of the hold"}, event_id="holding")
+        eventually(lambda: postroom.event_status("limited", "holding").error)
     if RELEASE >= 2:
         eventually(lambda: postroom.event_status("kept", "kept").state == "done")
         queue_json_publish("naps", SHORT_DELAY)
     IDS.write_text(json.dumps(ids))
+
+
+def hang() -> None:
+    """Publishes the Celery task during which a worker is killed."""
+    tasks.hang.apply_async(task_id="orphan")
 
 
 def leave() -> None:
@@ -79,6 +95,41 @@ def leave() -> None:
         workers.reveal.enqueue(postroom.Secret("secret"))
     if RELEASE >= 8:
         tasks.separate_task.enqueue("Django task with its own queue")
+    _leave_keys()
+    _leave_mail()
+    _issue_tokens()
+
+
+def _leave_keys() -> None:
+    if HAS_TABLES:  # RabbitMQ may miss a duplicate.
+        queue_json_publish("unique", {"key": "same", "effect": "replaced duplicate"})
+    queue_json_publish("unique", {"key": "same", "effect": "unique key"})
+    if RELEASE >= 5 and HAS_TABLES:
+        workers.fair.enqueue("fair key")
+    if RELEASE >= 6 and HAS_TABLES:
+        queue_json_publish("limited", {"key": "held", "effect": "held key"})
+    if RELEASE >= 7 and HAS_TABLES:
+        workers.limited.set_limits(key="paused", limit=7, paused=True)
+        queue_json_publish("limited", {"key": "paused", "effect": "paused key"})
+    queue_json_publish("limited", {"key": "free", "effect": "limit key"})
+
+
+def _leave_mail() -> None:
+    accept("ada@example.com", [address_for(Group.objects.create())], b"Subject: inbound mail\r\n\r\nHello")
+    if RELEASE >= 10:
+        from postroom.processors.errors.queues import NotificationMail, NotificationRequest, error_news
+
+        queue_json_publish(error_news, NotificationRequest("site", NotificationMail("mail about errors", "Hello")))
+
+
+def _issue_tokens() -> None:
+    """Saves what a browser keeps through a deploy."""
+    tokens = [token.issue(SECRET, "ada", ["token"])]
+    cookies = {}
+    if RELEASE >= 4:
+        tokens.append(token.issue(SECRET, "ada", ["bound-token"], session="login", bound=True))
+        cookies = dict([token.binding_cookie(SECRET, "ada", "login")])
+    TOKENS.write_text(json.dumps([tokens, cookies]))
 
 
 def crash() -> None:
@@ -103,6 +154,9 @@ def finish() -> None:
     call_command("postroom", "retry", "plain", "delayed")
     call_command("postroom", "resume", "paused")
     call_command("postroom", "schedule", "run", "rare")
+    tokens, cookies = json.loads(TOKENS.read_text())
+    for text in tokens:
+        note(*token.check(SECRET, text, cookies.get).audiences)
     if RELEASE >= 2:
         note(tasks.django_task.get_result(ids["django"]).return_value)
         note(postroom.event_status("kept", "kept").result)
@@ -112,6 +166,13 @@ def finish() -> None:
     if RELEASE >= 5:
         workers.schedules.run_now("rarely")
         note("".join(chunk.value for chunk in workers.answer.output(ids["answer"])))
+    if RELEASE >= 6 and HAS_TABLES:
+        call_command("postroom", "resume", "limited", "--key", "held")
+        call_command("postroom", "retry", "limited", "holding")
+    if RELEASE >= 7 and HAS_TABLES:
+        (limits,) = _read("limits", "limited")
+        assert [key["limit"] for key in limits["keys"] if key["key"] == "paused"] == [7], limits
+        workers.limited.set_limits(key="paused", paused=False)
 
 
 def check() -> None:
@@ -119,10 +180,20 @@ def check() -> None:
     if RELEASE == 2:  # Its timer for the wait outlives the flow, and must not start it again.
         (timer,) = _read("peek", "sales", "--delayed")
         call_command("postroom", "retry", "sales", timer["id"])
+    if RELEASE >= 4:
+        orphan = tasks.celery.AsyncResult("orphan")
+        error = orphan.get(timeout=2 * TIMEOUT, propagate=False)
+        assert type(error).__name__ == "WorkerLostError", error
+        eventually(lambda: postroom.event_status("celery.orphans", "orphan").state == "dead")
+        call_command("postroom", "dead", "drop", "celery.orphans", "orphan")
     eventually(lambda: not _unfinished_queues(), _unfinished_queues)
     if RELEASE >= 3:
         assert _read("search", "retrying", "--outcome", "failed"), "the history lacks the first attempt"
         assert [entry["action"] for entry in _read("audit", "paused")] == ["pause", "resume"]
+    if RELEASE >= 3 and HAS_TABLES:
+        story = json.dumps(_read("job", json.loads(IDS.read_text())["detailed"]))
+        assert "kept argument" in story, story
+        assert "kept log" in story, story
 
 
 def _unfinished_queues() -> list[dict[str, Any]]:
@@ -138,4 +209,4 @@ def _read(*command: str) -> list[dict[str, Any]]:
 
 
 if __name__ == "__main__":
-    {"begin": begin, "leave": leave, "crash": crash, "finish": finish, "check": check}[sys.argv[1]]()
+    {"begin": begin, "hang": hang, "leave": leave, "crash": crash, "finish": finish, "check": check}[sys.argv[1]]()

@@ -1,6 +1,8 @@
 """The work that reaches Postroom through the interfaces of Django and Celery."""
 
+import time
 from collections.abc import Sequence
+from typing import Any
 
 import django
 from django.core.mail import EmailMessage
@@ -36,6 +38,15 @@ if RELEASE >= 3:
     def celery_task(effect: str) -> str:
         note(effect)
         return f"result of {effect}"
+
+    @celery.task(queue="orphans")
+    def hang() -> None:
+        note("start of the orphan")
+        time.sleep(3600)
+
+
+def receive(group: object, mail: Any) -> None:
+    note(mail.subject)
 
 
 class NotingBackend(BaseEmailBackend):

@@ -1,15 +1,18 @@
 """The handlers, jobs and flows. Most of them note their argument, so that it names the effect."""
 
 import functools
+import logging
 from collections.abc import Callable
 
-from postroom import Bury, Queue, Tick, assign_queue, current_event
+from postroom import Bury, Queue, Retry, Tick, assign_queue, current_event
 
-from . import FOLDER, RELEASE, note
+from . import FOLDER, HAS_TABLES, RELEASE, note
 
 REPAIRED = FOLDER / "repaired"
-"""The handler ``die`` succeeds once this file exists."""
+"""The handlers ``die`` and ``limit`` succeed once this file exists."""
 HOUR = 3600
+
+limited = Queue("limited", dict[str, str], limit=1, limit_by="key")
 
 
 @assign_queue("plain")
@@ -47,6 +50,18 @@ def ordered(event: dict[str, int]) -> None:
     note(str(event["number"]), "ordered")
 
 
+@assign_queue(Queue("unique", dict[str, str], unique_by="key"))
+def unique(event: dict[str, str]) -> None:
+    note(event["effect"])
+
+
+@assign_queue(limited)
+def limit(event: dict[str, str]) -> None:
+    if event["effect"] == "cause of the hold" and not REPAIRED.exists():
+        raise Retry("it is meant to hold its key", after=HOUR, hold=True)
+    note(event["effect"])
+
+
 @assign_queue("ticks", every="1s", missed="all")
 def tick(tick: Tick) -> None:
     note(str(round(tick.due.timestamp())), "ticks")
@@ -77,6 +92,11 @@ if RELEASE >= 3:
 
     @job
     def call(effect: str) -> None:
+        note(effect)
+
+    @job(keep_details=True)
+    def detailed(effect: str) -> None:
+        logging.getLogger(__name__).warning("kept log")
         note(effect)
 
 
@@ -115,3 +135,10 @@ if RELEASE >= 5:
     def answer() -> None:
         write_output("out")
         write_output("put")
+
+
+if RELEASE >= 5 and HAS_TABLES:
+
+    @job(fair_by="effect")
+    def fair(effect: str) -> None:
+        note(effect)
