@@ -25,6 +25,7 @@ from testbed.waiting import STARTUP_TIMEOUT
 QUEUE = "email_bulk"
 REFUSED = "550 5.7.1 we do not want this"
 FAULTS = ("421 4.3.2 closing", "450 4.2.1 busy", REFUSED, CUT, SILENT)
+STAGES = {CUT: ["RCPT", "DATA", "sent"], SILENT: ["RCPT"]}  # After DATA, the client would wait for ten minutes.
 
 
 def run(broker: str, short: bool = False) -> Result:
@@ -45,8 +46,7 @@ class Faults:
         unlucky = dice.sample(sorted(self.guests), guests // 10)
         self._faults = {address: FAULTS[number % len(FAULTS)] for number, address in enumerate(unlucky)}
         self._stages = {
-            address: dice.choice(["RCPT", "DATA", "sent"] if fault == CUT else ["RCPT", "DATA"])
-            for address, fault in self._faults.items()
+            address: dice.choice(STAGES.get(fault, ["RCPT", "DATA"])) for address, fault in self._faults.items()
         }
         self.refused = {address for address, fault in self._faults.items() if fault == REFUSED}
         self.twice = sum(self._stages[address] == "sent" for address in self._faults)

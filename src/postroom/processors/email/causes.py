@@ -33,6 +33,8 @@ class Cause(Enum):
     """The server limits concurrent connections."""
     CONNECTION = "connection"
     """The connection is lost or cannot be made, or the service is down."""
+    UNCONFIRMED = "unconfirmed"
+    """The whole mail was transmitted, but no reply came. It may have been delivered."""
 
 
 class Source(Flag):
@@ -160,6 +162,8 @@ RULES: Final = (
     Rule(REFUSED, Source.SENDING_ERROR, "anymail.AnymailSerializationError botocore.ParamValidationError"),
     Rule(REFUSED, Source.SENDING_ERROR, "email.MessageError smtplib.SMTPNotSupportedError"),  # It needs SMTPUTF8.
     Rule(REFUSED, Source.SENDING_ERROR, "builtins.ValueError", r"^(invalid address|header values)"),  # Django
+    # The reply is missing.
+    Rule(Cause.UNCONFIRMED, Source.SENDING_ERROR, "postroom.NoReply requests.ReadTimeout botocore.ReadTimeoutError"),
     # The network. All exceptions of smtplib and requests are an OSError, whether they are about the network or not.
     Rule(
         CONNECTION, Source.ERROR, "smtplib.SMTPServerDisconnected botocore.ConnectionError botocore.HTTPClientError"

@@ -3,7 +3,7 @@
 import logging
 import selectors
 import smtplib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from email.errors import MessageError
@@ -27,13 +27,16 @@ log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT = 60.0
 """Seconds that an SMTP server may take to reply, unless Django's settings give a timeout."""
+CONFIRMATION_TIMEOUT = 600.0
+"""The least seconds to wait for the reply to the end of DATA, whatever the settings say (RFC 5321, section
+4.5.3.2.6). A server that is still scanning a mail delivers it even if the sender hangs up."""
 MAX_MAILS_PER_SESSION = 10
 """Exim keeps any further mail of a session until its next queue run, and its replies do not say so."""
 MAX_REFUSALS_PER_MAIL = 9
 """After more refused recipients, Postfix delays each reply by a second, and later ends the session."""
 
 _MALFORMED = (ValueError, LookupError, MessageError)
-_SHARED_CAUSES = (Cause.ACCOUNT, Cause.TOO_MANY_CONNECTIONS, Cause.CONNECTION)
+_SHARED_CAUSES = (Cause.ACCOUNT, Cause.TOO_MANY_CONNECTIONS, Cause.CONNECTION, Cause.UNCONFIRMED)
 
 
 class Receipt(NamedTuple):
@@ -49,6 +52,10 @@ class RecipientRefused(Exception):
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure.reason)
         self.failure = failure
+
+
+class NoReply(smtplib.SMTPException):
+    """The server has received a whole mail, but has neither accepted nor refused it."""
 
 
 def create_connection(mailer: str) -> "Connection":
@@ -160,7 +167,7 @@ class SmtpConnection(Connection):
         """Raises smtplib's errors, unless these concern only single ones of several recipients."""
         self._envelopes = []
         try:
-            with self._limit_refusals():
+            with self._limit_refusals(), self._await_confirmation():
                 recipients, refused = self._transmit(mail)
         except (
             smtplib.SMTPRecipientsRefused,
@@ -210,6 +217,28 @@ class SmtpConnection(Connection):
             yield
         finally:
             del client.rcpt
+
+    @contextmanager
+    def _await_confirmation(self) -> Iterator[None]:
+        """Makes the block wait longer for the reply to the end of DATA, and raise NoReply if none comes."""
+        client: Any = self._client
+        if client is None:
+            yield
+            return
+        original_getreply = client.getreply
+        code = 0
+
+        def getreply() -> tuple[int, bytes]:
+            nonlocal code
+            is_after_content = code == 354  # That reply asks for the content.
+            code, text = _read_confirmation(client, original_getreply) if is_after_content else original_getreply()
+            return code, text
+
+        client.getreply = getreply
+        try:
+            yield
+        finally:
+            del client.getreply
 
     def _begin_transaction(self, recipients: list[str]) -> None:
         self._envelopes.append(recipients)
@@ -272,6 +301,19 @@ class CustomSmtpConnection(SmtpConnection):
             yield refused
         finally:
             del client.sendmail
+
+
+def _read_confirmation(client: Any, getreply: Callable[[], tuple[int, bytes]]) -> tuple[int, bytes]:
+    timeout = client.sock.gettimeout()
+    client.sock.settimeout(max(timeout or 0.0, CONFIRMATION_TIMEOUT))
+    try:
+        code, text = getreply()
+    except smtplib.SMTPServerDisconnected as error:
+        raise NoReply(str(error)) from error
+    if code == -1:
+        raise NoReply("The reply is unreadable")
+    client.sock.settimeout(timeout)
+    return code, text
 
 
 def _render(mail: Mail) -> tuple[str, list[str], bytes]:

@@ -3,9 +3,10 @@
 import random
 import smtplib
 import time
+from contextlib import suppress
 from typing import Final, NamedTuple, NoReturn
 
-from postroom import Bury
+from postroom import Bury, Retry
 from postroom.processors.breaker import Breaker, Paused
 
 from .causes import Cause
@@ -20,6 +21,8 @@ MAX_LOST_MAILS: Final = 3
 """If new connections fail for so many different mails in a row, the provider is down. One mail may be at fault."""
 MAX_RESENDS: Final = 3
 """How often in one attempt a mail is sent again because a connection that was already open has failed."""
+MAX_TURN_WAIT: Final = 600.0
+"""A mail that has waited longer for its turn returns to the queue, or its time limit might end it in mid-send."""
 DOUBT_DELAY_SHARE: Final = 0.25
 DOUBT_DELAYS: Final = (1.0, 1800.0)
 """After an unexplained refusal, a mail waits that share of what it has waited, but within these seconds."""
@@ -31,6 +34,10 @@ class MailboxUnavailable(Exception):
     def __init__(self, reason: str, seconds: float | None = None) -> None:
         super().__init__(reason)
         self.seconds = seconds
+
+
+class Unconfirmed(Exception):
+    """The provider has received the whole mail without replying, so each further attempt may deliver a copy."""
 
 
 class _Resend(Exception):
@@ -80,7 +87,9 @@ class Mailer:
         Raises:
             Bury: The provider refuses the recipient or the message for good.
             MailboxUnavailable: The recipient cannot get it now.
+            Unconfirmed: The mail may have been delivered.
             Paused: The provider accepts no mail at present.
+            Retry: The mail has waited too long for its turn, and was not sent.
             Exception: The backend's error, if this mail alone should be retried later.
         """
         try:
@@ -103,6 +112,8 @@ class Mailer:
                     self._pool.discard(lease)
                     continue
                 with breaker.admit(event_id) as is_probe:
+                    if time.monotonic() - began_at > MAX_TURN_WAIT:
+                        raise Retry("it has waited too long for a connection", after=1)
                     may_resend = lease.connection is not None and resends < MAX_RESENDS
                     return self._send_once(mail, _Attempt(event_id, lease, is_probe, may_resend, waited))
             except _Resend as resend:
@@ -200,15 +211,23 @@ class Mailer:
             self._use_fewer_connections(attempt, failure, error)
         if failure.cause is Cause.CONNECTION and attempt.may_resend:
             raise _Resend(is_counted=True)
+        if failure.cause is Cause.UNCONFIRMED:
+            with suppress(Paused):  # The other mails wait, but this one must use up an attempt.
+                self._count_lost_mail(attempt, failure, error)
+            raise Unconfirmed(failure.reason) from error
         if self._breaker.is_suspect(attempt.event_id):
             _defer(failure, error)
         if failure.cause is Cause.ACCOUNT:
             self._pause(attempt, failure, error)
+        self._count_lost_mail(attempt, failure, error)
+        raise error
+
+    def _count_lost_mail(self, attempt: _Attempt, failure: Failure, error: Exception) -> None:
+        """Raises Paused if so many mails have failed in a row that the provider is down."""
         if len(self._lost_mails) < MAX_LOST_MAILS:
             self._lost_mails.add(attempt.event_id)
         if len(self._lost_mails) >= MAX_LOST_MAILS:
             self._pause(attempt, failure, error)
-        raise error
 
     def _use_fewer_connections(self, attempt: _Attempt, failure: Failure, error: Exception) -> NoReturn:
         since = time.monotonic()

@@ -18,8 +18,8 @@ from postroom.django.toolkit import Outage, on_primary
 from postroom.processors.breaker import Paused
 
 from .backend import has_several_mailers, publish
-from .connections import Receipt
-from .mailer import MailboxUnavailable, Mailer
+from .connections import CONFIRMATION_TIMEOUT, Receipt
+from .mailer import MAX_TURN_WAIT, MailboxUnavailable, Mailer, Unconfirmed
 from .models import StoredMail
 from .queues import MAX_WAIT, Mail, bulk_emails, emails
 from .sending import mailer_alias, max_connections
@@ -37,6 +37,10 @@ MAX_BACKOFF: Final = 3600.0
 """The longest backoff, as for any job."""
 SHORT_WAIT: Final = 60.0
 """If its queue cannot be held, a mail backs off once it has waited for so many seconds."""
+UNCONFIRMED_DELAYS: Final = (60.0, 600.0)
+"""The seconds before the second and the third attempt of a mail that may have been delivered. It gets no fourth."""
+TIME_LIMIT: Final = MAX_TURN_WAIT + CONFIRMATION_TIMEOUT + 300
+"""Seconds for one attempt. Five minutes of them are for connecting and for transmitting the mail."""
 
 
 def _max_concurrency() -> int:
@@ -51,10 +55,10 @@ _throttle = Throttle()
 _mailers: dict[str, Mailer] = {}
 
 
-@assign_queue(emails, timeout=600, max_concurrency=_max_concurrency())
+@assign_queue(emails, timeout=TIME_LIMIT, max_concurrency=_max_concurrency())
 @assign_queue(
     bulk_emails,
-    timeout=600,
+    timeout=TIME_LIMIT,
     max_concurrency=_max_concurrency(),
     burst=BULK_WAIT_THRESHOLDS,
     steady=BULK_WAIT_THRESHOLDS,
@@ -113,6 +117,11 @@ def _send(mail: Mail) -> Receipt:
         # An ordinary failure would count against the queue, and three full mailboxes would raise an alarm.
         delay = error.seconds or random.uniform(0, min(emails.backoff * 2 ** (event.attempt - 1), MAX_BACKOFF))
         raise Retry(str(error), after=delay, max_attempts=emails.max_attempts) from error
+    except Unconfirmed as error:
+        reason = f"the mail server did not confirm it, but may have delivered it: {error}"
+        if event.attempt > len(UNCONFIRMED_DELAYS):
+            raise Bury(reason) from error
+        raise Retry(reason, after=UNCONFIRMED_DELAYS[event.attempt - 1], max_attempts=emails.max_attempts) from error
     except Paused as pause:
         if waited >= MAX_WAIT or event.attempt >= emails.max_attempts:
             raise Bury(f"it has waited too long for its mailer: {pause}") from pause.__cause__

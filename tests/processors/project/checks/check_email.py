@@ -29,25 +29,28 @@ from django.utils import timezone
 from django.utils.log import AdminEmailHandler
 from django.utils.safestring import SafeString
 
-from postroom import job
+from postroom import Retry, job
 from postroom.base.policy.retry import backoff
 from postroom.errors import WrongPayload
 from postroom.processors import mailings
-from postroom.processors.email import keep, mail_refused, mail_sent, notifications
+from postroom.processors.email import connections, keep, mail_refused, mail_sent, notifications
 from postroom.processors.email.checks import check_backends
 from postroom.processors.email.keep import expired
+from postroom.processors.email.mailer import Mailer
 from postroom.processors.email.models import StoredMail, Unsubscribed
-from postroom.processors.email.queues import bulk_emails, emails
+from postroom.processors.email.queues import Mail, bulk_emails, emails
+from postroom.processors.email.throttle import Throttle
 from testbed.mail_api import MailApi, Reply
 from testbed.postfix import postfix
 from testbed.rabbit import free_ports
-from testbed.smtp import CUT, QUOTA_EXCEEDED, MailServer
+from testbed.smtp import CUT, QUOTA_EXCEEDED, SILENT, MailServer
 from testbed.waiting import eventually
 from tests.cleaning import delete_expired_rows
 
 PIXEL = b"GIF89a\x01\x00\x01\x00\x80\x00\x00\xff\xff\xff\x00\x00\x00"
 FIXED = {"Message-ID": "<1@example.com>", "Date": "Thu, 17 Dec 2026 12:00:00 +0000"}
 SMTP = "django.core.mail.backends.smtp.EmailBackend"
+TOO_MANY_ERRORS = "421 4.7.0 Error: too many errors"
 
 
 @pytest.fixture(autouse=True)
@@ -225,7 +228,7 @@ def test_later_and_never(server: MailServer, postroom: Any, told: list[tuple[str
     for name in ("busy", "cut", "gone", "ada"):
         mail.send_mail("Hi", "", None, [f"{name}@example.com"])
     drained = postroom.drain(raises=False)
-    assert (drained.done, drained.retried, drained.buried) == (3, 1, 1)
+    assert (drained.done, drained.retried, drained.buried) == (3, 2, 1)
     assert drained.failed == 0, "neither a busy mailbox nor a lost connection is a failure of the queue"
     ids: dict[str, list[str]] = {}
     for received in server.received:
@@ -296,8 +299,11 @@ def test_a_malformed_address_costs_the_others_nothing_with_an_api(postmark, post
 
 
 @pytest.mark.parametrize("backend", [SMTP, f"{__name__}.OverridingBackend"])
-@pytest.mark.parametrize("ending", ["421 4.7.0 Error: too many errors", CUT])
-@pytest.mark.parametrize("last", [[], ["eve@example.com"]], ids=["at DATA", "at RCPT"])
+@pytest.mark.parametrize(
+    ("ending", "last"),
+    [(TOO_MANY_ERRORS, []), (TOO_MANY_ERRORS, ["eve@example.com"]), (CUT, ["eve@example.com"])],
+    ids=["421 at DATA", "421 at RCPT", "cut at RCPT"],
+)
 def test_a_session_that_ends_after_refusals_loses_no_recipient(server, postroom, settings, backend, ending, last):
     settings.EMAIL_QUEUE_BACKEND = backend
 
@@ -543,12 +549,63 @@ def test_a_deferred_mail_is_given_up_with_the_words_of_the_server(server, postro
 
 def test_a_mail_that_breaks_each_connection_holds_up_no_other(server, postroom, monkeypatch, told):
     monkeypatch.setattr(emails, "max_attempts", 5)
-    server.fault = lambda stage, mail: CUT if stage == "DATA" and mail.rcpt_tos == ["odd@example.com"] else ""
+    server.fault = lambda stage, mail: CUT if stage == "RCPT" and mail.rcpt_tos == ["odd@example.com"] else ""
     for name in ("ada", "odd", "bob"):
         mail.send_mail("Hi", "", None, [f"{name}@example.com"])
     drained = postroom.drain(raises=False)
     assert (drained.done, drained.failed, drained.buried) == (2, 5, 1)
     assert told[2] == ("odd@example.com", "Connection unexpectedly closed")
+
+
+@pytest.mark.parametrize("backend", [SMTP, pytest.param(f"{__name__}.OverridingBackend", marks=pytest.mark.medium)])
+def test_a_slow_server_gets_a_mail_once(server, postroom, settings, backend):
+    settings.EMAIL_QUEUE_BACKEND = backend
+    settings.EMAIL_TIMEOUT = 0.4
+    server.seconds_per_mail = 0.6
+    mail.send_mail("Your invoice", "", None, ["ada@example.com"])
+    assert postroom.drain(raises=False).done == 1
+    assert len(server.received) == 1
+
+
+@pytest.mark.medium
+def test_the_timeout_of_the_settings_applies_again_after_a_confirmation(server, postroom, settings):
+    settings.EMAIL_TIMEOUT = 0.5
+    faults = iter(["", SILENT])
+    server.fault = lambda stage, mail: next(faults, "") if stage == "MAIL" else ""
+    send_in_a_loop(2)
+    assert postroom.drain(raises=False).done == 2
+
+
+@pytest.mark.parametrize("fault", [CUT, "no code", pytest.param(SILENT, marks=pytest.mark.slow)])
+def test_an_unconfirmed_mail_is_sent_three_times_and_never_at_once(
+    server, postroom, settings, monkeypatch, told, fault
+):
+    """It goes over a connection that is already open, and the server refuses one of its recipients."""
+    if fault == SILENT:
+        settings.EMAIL_TIMEOUT = 2
+        monkeypatch.setattr(connections, "CONFIRMATION_TIMEOUT", 2)
+    faults = {("RCPT", "gone@example.com"): "550 5.1.1 unknown", ("sent", "bob@example.com"): fault}
+    server.fault = lambda stage, mail: faults.get((stage, *mail.rcpt_tos[-1:]), "")
+    mail.send_mail("Welcome", "", None, ["ada@example.com"])
+    mail.send_mail("Your invoice", "", None, ["bob@example.com", "gone@example.com"])
+    drained = postroom.drain(raises=False)
+    assert (drained.done, drained.retried, drained.buried) == (1, 2, 1)
+    assert [received.header("Subject") for received in server.received].count("Your invoice") == 3
+    assert "may have delivered it" in dict(told)["bob@example.com"]
+
+
+def test_a_server_that_confirms_no_mail_pauses_the_mailer(server, postroom, caplog):
+    server.fault = lambda stage, mail: CUT if stage == "sent" and len(server.received) <= 3 else ""
+    send_in_a_loop(3)
+    postroom.drain(raises=False)
+    assert "a mailer's mails wait" in caplog.text
+
+
+def test_a_mail_is_not_begun_if_its_time_limit_could_end_it(server, monkeypatch):
+    monkeypatch.setattr("postroom.processors.email.mailer.MAX_TURN_WAIT", -1.0)
+    with pytest.raises(Retry, match="waited too long for a connection"):
+        Mailer("", Throttle()).send(Mail("<1@example.com>", to=["ada@example.com"]), "1", 0.0)
+    assert server.sessions == 0
 
 
 @pytest.fixture

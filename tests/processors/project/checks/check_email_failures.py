@@ -173,7 +173,7 @@ def test_retry_after_is_read(api: MailApi) -> None:
     assert [failure_of(anymail("mailgun")).retry_after for _ in waits] == list(waits.values())
 
 
-def test_an_api_that_does_not_answer_is_charged_to_the_connection(api: MailApi) -> None:
+def test_an_api_that_does_not_answer_may_have_sent_the_mail_only_after_a_timeout(api: MailApi) -> None:
     api.replies.append(CUT)
     assert failure_of(anymail("postmark")).cause is CONNECTION
     with socket.socket() as silent:
@@ -182,7 +182,7 @@ def test_an_api_that_does_not_answer_is_charged_to_the_connection(api: MailApi) 
         refused = failure_of(anymail("postmark", api_url=url))
         silent.listen()
         timed_out = failure_of(anymail("postmark", api_url=url, timeout=0.02))
-    assert (refused.cause, timed_out.cause) == (CONNECTION, CONNECTION)
+    assert (refused.cause, timed_out.cause) == (CONNECTION, Cause.UNCONFIRMED)
     assert refused.reason.endswith("Connection refused")
     assert KEY not in refused.reason + timed_out.reason
 
