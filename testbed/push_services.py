@@ -67,6 +67,34 @@ class Reply(Struct, frozen=True):
     silent: bool = False
 
 
+def firebase_error(status: int, code: str, message: str, *details: dict[str, Any]) -> Reply:
+    """Returns an error of Firebase with this ``errorCode``."""
+    own_detail = {"@type": "type.googleapis.com/google.firebase.fcm.v1.FcmError", "errorCode": code}
+    return google_error(status, message, own_detail, *details)
+
+
+def apple_error_through_firebase(status: int, reason: str) -> Reply:
+    """Returns what Firebase answers if Apple has refused a notification with this status and reason."""
+    detail = {"@type": "type.googleapis.com/google.firebase.fcm.v1.ApnsError", "statusCode": status, "reason": reason}
+    if status == 403:
+        return firebase_error(401, "THIRD_PARTY_AUTH_ERROR", "Auth error from APNS or Web Push Service", detail)
+    return firebase_error(400, "INVALID_ARGUMENT", "Request contains an invalid argument.", detail)
+
+
+def google_error(status: int, message: str, *details: dict[str, Any]) -> Reply:
+    """Returns an error in the format of all of Google's APIs."""
+    names = {400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED", 404: "NOT_FOUND"}
+    error: dict[str, Any] = {"code": status, "message": message, "status": names[status]}
+    return Reply(status, {"error": error | {"details": details} if details else error})
+
+
+API_DISABLED = google_error(
+    403,
+    "Firebase Cloud Messaging API has not been used in project 1234 before or it is disabled.",
+    {"@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": "SERVICE_DISABLED", "domain": "googleapis.com"},
+)
+
+
 class Received(Struct, frozen=True):
     """A delivered notification, with its whole payload in ``content``. Devices collapse notifications that have the
     same ``id``."""
@@ -253,12 +281,12 @@ class PushServices:
 
     def _firebase_reply(self, request: Request) -> Reply:
         if request.headers["authorization"].removeprefix("Bearer ") not in self._access_tokens:
-            return Reply(401, {"error": {"code": 401, "status": "UNAUTHENTICATED", "message": "expired"}})
+            return google_error(401, "Request had invalid authentication credentials.")
         assert request.path == "/v1/projects/example/messages:send"
         message = json.loads(request.body)["message"]
         notification = message.get("notification", {"title": ""})
         if len(json.dumps([notification, message.get("data")], ensure_ascii=False).encode()) > FCM_LIMIT:
-            return Reply(400, {"error": {"code": 400, "status": "INVALID_ARGUMENT", "message": "too big"}})
+            return firebase_error(400, "INVALID_ARGUMENT", "Message is too big")
         identity = message["android"].get("notification", {}).get("tag", "")
         self.received.append(Received(request.address, identity, notification["title"], message))
         return Reply(json={"name": "projects/example/messages/1"})
@@ -286,7 +314,7 @@ class PushServices:
 def _respond(connection: h2.connection.H2Connection, writer: asyncio.StreamWriter, stream: int, reply: Reply) -> None:
     if writer.is_closing():
         return
-    content = b"" if reply.json is None else json.dumps(reply.json).encode()
+    content = b"" if reply.json is None else json.dumps(reply.json, indent=2).encode()  # Google indents its JSON.
     with suppress(h2.exceptions.ProtocolError):  # The client has given up the request.
         connection.send_headers(stream, [(":status", str(reply.status)), *reply.headers.items()])
         connection.send_data(stream, content, end_stream=True)

@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from testbed.postgres_proxy import PostgresProxy
-from testbed.push_services import APNS, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply
+from testbed.push_services import API_DISABLED, APNS, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply
 from testbed.scene import PRODUCT, ROOT, scene
 from testbed.waiting import STARTUP_TIMEOUT, eventually
 
@@ -177,11 +177,12 @@ def test_a_silent_host_delays_no_other_service(site, command, workers):
     [
         ("fcm", GOOGLE_LOGIN, Reply(400, {"error": "invalid_grant"}), "PUSH_FCM_ACCOUNT"),
         ("fcm", FCM, Reply(429, {"error": {"status": "RESOURCE_EXHAUSTED"}}, {"retry-after": "3"}), FCM),
+        ("fcm", FCM, API_DISABLED, "it is disabled"),
         ("apns", APNS, Reply(403, {"reason": "InvalidProviderToken"}), "PUSH_APNS_KEY"),
         ("apns", APNS, Reply(400, {"reason": "DeviceTokenNotForTopic"}), "PUSH_APNS_TOPIC"),
         ("browser", MOZILLA, Reply(401), "PUSH_CONTACT"),
     ],
-    ids=["revoked account", "quota", "wrong key", "wrong topic", "wrong contact"],
+    ids=["revoked account", "quota", "disabled API", "wrong key", "wrong topic", "wrong contact"],
 )
 def test_a_shared_failure_is_charged_to_the_service(site, kind, host, reply, words):
     asked = Counter()

@@ -8,6 +8,9 @@ from typing import Any
 
 from msgspec import Struct
 
+MAX_ANSWER_LENGTH = 300
+"""The characters of a response that an error quotes."""
+
 
 class ServiceResponse(Struct):
     """An HTTP response. The names in ``headers`` are in lower case."""
@@ -25,8 +28,25 @@ class ServiceResponse(Struct):
             return {}
         return content if isinstance(content, dict) else {}
 
+    @property
+    def details(self) -> list[dict[str, Any]]:
+        """The details of an error of Google. For an iPhone, one of them may be Apple's answer to Firebase."""
+        error = self.json.get("error")
+        return error.get("details", []) if isinstance(error, dict) else []
+
+    @property
+    def reasons(self) -> list[str]:
+        """The codes by which Apple and Google name an error, such as "BadDeviceToken" and "UNREGISTERED"."""
+        parts = (self.json, *self.details)
+        return [str(part[name]) for part in parts for name in ("errorCode", "reason") if name in part]
+
     def __str__(self) -> str:
-        return f"{self.status} {self.body[:300].decode('utf-8', 'replace')}".strip()
+        """Returns the status and the service's explanation, without JSON and on one line, as problems show it."""
+        error = self.json.get("error")
+        fields = error if isinstance(error, dict) else self.json
+        sentences = [str(fields[name]) for name in ("error", "error_description", "message") if name in fields]
+        explanation = ": ".join(self.reasons + sentences) or self.body.decode("utf-8", "replace")
+        return " ".join([str(self.status), *explanation.split()])[:MAX_ANSWER_LENGTH]
 
 
 class Gone(Exception):

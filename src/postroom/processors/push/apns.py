@@ -17,19 +17,16 @@ from .signing import encode_jwt, read_key
 
 HOSTS = {Kind.APNS.value: "api.push.apple.com", Kind.APNS_SANDBOX.value: "api.sandbox.push.apple.com"}
 
-CONFIGURATION_ERRORS = {
-    "BadCertificate",
-    "BadCertificateEnvironment",
-    "BadEnvironmentKeyIdInToken",
-    "BadTopic",
-    "ExpiredProviderToken",
-    "InvalidProviderToken",
-    "MissingProviderToken",
-    "MissingTopic",
-    "TopicDisallowed",
-    "UnrelatedKeyIdInToken",
+ERRORS_BY_REASON: dict[str, type[Exception]] = {
+    "BadDeviceToken": Gone,
+    "DeviceTokenNotForTopic": Mismatch,
+    "Forbidden": Mismatch,  # It may concern a single device, unlike the other reasons with the status 403.
+    "BadTopic": Refused,
+    "MissingTopic": Refused,
+    "TopicDisallowed": Refused,
 }
-"""The error reasons that are caused by wrong settings. After any other, a retry would be rejected again."""
+ERRORS_BY_STATUS: dict[int, type[Exception]] = {403: Refused, 410: Gone}
+"""These apply to any other reason, because Apple also sends reasons that its manual does not list."""
 
 TOKEN_RENEWAL_INTERVAL = 40 * 60.0
 """Seconds after which a new provider token is signed. Apple accepts a token for an hour, and requires at least 20
@@ -70,16 +67,18 @@ class APNs:
                 self._signed = 0.0
             token = self._current_token()
             answer = await self._client.post(url, {"authorization": f"bearer {token}", **push_headers}, body)
-        if answer.status == 410 or answer.json.get("reason") == "BadDeviceToken":
+        if answer.status == 200:
+            return
+        error = classify_error(answer.status, answer.json.get("reason", ""))
+        if error is Gone:
             since = answer.json.get("timestamp")  # in milliseconds
             raise Gone(time.time() if since is None else since / 1000, str(answer))
-        if answer.json.get("reason") == "DeviceTokenNotForTopic":
+        if error is Mismatch:
             raise Mismatch(f"check that PUSH_APNS_TOPIC is the bundle id of the app: APNs answered {answer}")
-        if answer.json.get("reason") in CONFIGURATION_ERRORS:
+        if error is Refused:
             advice = "check PUSH_APNS_KEY, PUSH_APNS_KEY_ID, PUSH_APNS_TEAM_ID, PUSH_APNS_TOPIC and the clock"
             raise Refused(f"{advice}: APNs answered {answer}", Scope.SERVICE)
-        if answer.status != 200:
-            raise Bury(f"APNs answered {answer}")
+        raise Bury(f"APNs answered {answer}")
 
     def _current_token(self) -> str:
         """Returns the provider token, after signing a new one if it is due."""
@@ -88,6 +87,12 @@ class APNs:
             self._signed = now
             self._token = encode_jwt({"iss": self._team, "iat": int(now)}, self._key, kid=self._key_id)
         return self._token
+
+
+def classify_error(status: int, reason: str) -> type[Exception] | None:
+    """Returns what an answer of Apple means, whether it comes directly or through Firebase. Returns None if it
+    concerns only this notification."""
+    return ERRORS_BY_REASON.get(reason) or ERRORS_BY_STATUS.get(status)
 
 
 def headers(push: DevicePush, lifetime: int) -> dict[str, str]:

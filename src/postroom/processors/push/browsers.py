@@ -13,7 +13,7 @@ from django.utils.http import urlsafe_base64_decode
 
 from postroom import Bury
 
-from .answers import Gone, Refused
+from .answers import Gone, Mismatch, Refused, Scope
 from .client import PushClient
 from .devices import check_endpoint
 from .models import Device
@@ -46,12 +46,16 @@ class Browsers:
         started = time.time()
         signature = authorization(device.address, device.server_key)
         if signature is None:
-            raise Gone(started, "our key has changed since the browser has subscribed")
+            advice = "check PUSH_VAPID_KEY, SECRET_KEY and SECRET_KEY_FALLBACKS"
+            raise Refused(f"{advice}: none has the key that the browser has subscribed to", Scope.DEVICE)
         try:
             check_endpoint(device.address)  # again, because the setting may have changed
+        except ValueError as error:
+            raise Refused(str(error), Scope.DEVICE) from error
+        try:
             receiver, auth = map(urlsafe_base64_decode, (device.public_key, device.auth))
             body = encrypt(json.dumps(content, ensure_ascii=False).encode(), receiver, auth)
-        except ValueError as error:  # an unknown push service, or invalid keys
+        except ValueError as error:  # The browser's keys are invalid.
             raise Gone(started, str(error)) from error
         headers = {
             "Authorization": signature,
@@ -65,7 +69,9 @@ class Browsers:
         if answer.status in (404, 410):
             raise Gone(started, str(answer))
         service = urlsplit(device.address).netloc
-        if answer.status in (401, 403):
+        if "VapidPkHashMismatch" in answer.reasons:  # Apple sends this with the status 400.
+            raise Mismatch(f"check PUSH_VAPID_KEY: {service} answered {answer}")
+        if answer.status in (401, 403) or "BadVapidPublicKey" in answer.reasons:
             raise Refused(f"check PUSH_CONTACT and PUSH_VAPID_KEY: {service} answered {answer}")
         if answer.status >= 300:
             raise Bury(f"{service} answered {answer}")

@@ -69,7 +69,7 @@ class PushClient:
         retry_after = parse_retry_after(answer.headers.get("retry-after", ""))
         if retry_after is None and is_rate_limited:
             retry_after = RATE_LIMIT_DELAY
-        scope = RATE_LIMIT_SCOPES.get(str(answer.json.get("reason")), Scope.UNKNOWN)
+        scope = next((RATE_LIMIT_SCOPES[name] for name in answer.reasons if name in RATE_LIMIT_SCOPES), Scope.UNKNOWN)
         raise Later(f"{host} answered {answer}", scope, retry_after)
 
     async def _request(self, service: str, url: str, headers: dict[str, str], body: bytes) -> ServiceResponse:

@@ -52,25 +52,12 @@ class FCM:
         started = time.time()
         token = await self._current_token()
         answer = await self._post(token, body)
-        if answer.status == 401 and b"THIRD_PARTY_AUTH_ERROR" not in answer.body:  # that error concerns the APNs key
+        if answer.status == 401 and "THIRD_PARTY_AUTH_ERROR" not in answer.reasons:  # that concerns the APNs key
             if token == self._token:  # else another request has renewed it
                 self._expires = 0.0
             answer = await self._post(await self._current_token(), body)
-        if answer.status == 200:
-            return
-        error = answer.json.get("error", {})
-        code = next((detail["errorCode"] for detail in error.get("details", ()) if "errorCode" in detail), "")
-        is_unknown = code == "INVALID_ARGUMENT" and "token" in error.get("message", "").lower()
-        if code == "UNREGISTERED" or is_unknown:
-            raise Gone(started, str(answer))
-        if answer.status in (400, 413):
-            raise Bury(f"FCM answered {answer}")
-        if code == "THIRD_PARTY_AUTH_ERROR":  # Android devices are not affected.
-            raise Refused(f"check the APNs key in the Firebase console: FCM answered {answer}", Scope.DEVICE)
-        reason = f"check that PUSH_FCM_ACCOUNT is of the Firebase project of the app: FCM answered {answer}"
-        if code == "SENDER_ID_MISMATCH":
-            raise Mismatch(reason)
-        raise Refused(reason, Scope.SERVICE)
+        if answer.status != 200:
+            raise _error_of(answer, started)
 
     async def _post(self, token: str, body: bytes) -> ServiceResponse:
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
@@ -104,15 +91,31 @@ class FCM:
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         answer = await self._client.post(self._token_url, headers, urlencode(form).encode())
         if answer.status != 200:
-            code = answer.json.get("error")
-            reason = f"{answer.status} {code:.100}" if isinstance(code, str) else answer  # Problems hide any JSON.
             raise Refused(
-                f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {reason}", Scope.SERVICE
+                f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {answer}", Scope.SERVICE
             )
         granted = answer.json
         self._token = granted["access_token"]
         # renewed five minutes early, so that none expires in transit.
         self._expires = now + granted["expires_in"] - 300
+
+
+def _error_of(answer: ServiceResponse, started: float) -> Exception:
+    """Returns the exception for a refusal. Apple's reason comes first, because Firebase has the same code for a dead
+    iPhone, a wrong bundle id and a malformed message."""
+    apple = next((detail for detail in answer.details if detail.get("@type", "").endswith(".ApnsError")), {})
+    apple_error = apns.classify_error(apple.get("statusCode", 0), apple.get("reason", ""))
+    if apple_error in (Refused, Mismatch) or "THIRD_PARTY_AUTH_ERROR" in answer.reasons:
+        advice = "check the APNs key and the bundle id in the Firebase console"
+        return Refused(f"{advice}: FCM answered {answer}", Scope.DEVICE)  # Android devices are not affected.
+    is_malformed_token = "INVALID_ARGUMENT" in answer.reasons and "registration token" in str(answer)
+    if apple_error is Gone or "UNREGISTERED" in answer.reasons or is_malformed_token:
+        return Gone(started, str(answer))
+    if answer.status in (400, 413):
+        return Bury(f"FCM answered {answer}")
+    if "SENDER_ID_MISMATCH" in answer.reasons:
+        return Mismatch(f"check that PUSH_FCM_ACCOUNT is of the Firebase project of the app: FCM answered {answer}")
+    return Refused(f"check PUSH_FCM_ACCOUNT and its Firebase project: FCM answered {answer}", Scope.SERVICE)
 
 
 def build_message(address: str, push: DevicePush, lifetime: int) -> dict[str, Any]:

@@ -26,6 +26,17 @@ MAX_REQUESTED_PAUSE: Final = 60.0
 """The most seconds between probes, whatever time the service names."""
 MAX_DELAY: Final = 86_400.0
 """The longest delay of a retry in seconds, whatever the service asks for."""
+REFUSAL_DELAYS: Final = (10.0, 900.0)
+"""The range of seconds within which the backoff of a ``DeviceRefused`` grows."""
+
+
+class DeviceRefused(Paused):
+    """The credentials fail for this device, but may work for others, so no breaker limits its requests."""
+
+    def delay(self, waited: float) -> float:
+        """Returns an exponential backoff: about as many seconds as the notification has already waited."""
+        shortest, longest = REFUSAL_DELAYS
+        return round(random.uniform(0.5, 1) * min(max(shortest, waited), longest), 1)
 
 
 class Gate:
@@ -124,7 +135,8 @@ class Gate:
             raise Bury(str(error)) from error
         if isinstance(error, Refused):
             seconds = time.monotonic() - self._failing_since[device]
-            raise Paused(f"Refused: {error}", seconds=0.0, outage_seconds=seconds, affects_all=False) from error
+            reason = f"Refused: {error}"
+            raise DeviceRefused(reason, seconds=0.0, outage_seconds=seconds, affects_all=False) from error
         if isinstance(error, Later) and error.retry_after:
             # The jitter spreads the retries of many devices.
             raise Retry(str(error), after=min(error.retry_after, MAX_DELAY) * random.uniform(1, 1.2)) from error

@@ -30,11 +30,12 @@ from django.utils.functional import SimpleLazyObject
 from django.utils.http import urlsafe_base64_decode as decode
 from django.utils.http import urlsafe_base64_encode as encode
 
-from postroom import Retry, queue_json_publish
+from postroom import Bury, Retry, queue_json_publish
+from postroom.base.problem import headline
 from postroom.processors import breaker, forget
 from postroom.processors.breaker import Paused
 from postroom.processors.push import client, devices
-from postroom.processors.push.answers import Later
+from postroom.processors.push.answers import Later, Refused
 from postroom.processors.push.browsers import encrypt
 from postroom.processors.push.devices import register_apns, register_browser, register_fcm
 from postroom.processors.push.keep import expired
@@ -44,7 +45,18 @@ from postroom.processors.push.ordering import begin_turns
 from postroom.processors.push.queues import DevicePush, device_pushes
 from postroom.processors.push.services import Services
 from postroom.testing import faults
-from testbed.push_services import APNS, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply, Request
+from testbed.push_services import (
+    API_DISABLED,
+    APNS,
+    FCM,
+    GOOGLE_LOGIN,
+    MOZILLA,
+    PushServices,
+    Reply,
+    Request,
+    apple_error_through_firebase,
+    firebase_error,
+)
 from tests.cleaning import delete_expired_rows
 
 IPHONE, TEST_IPHONE = "a1" * 32, "b2" * 32
@@ -185,6 +197,7 @@ def advance(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
         (Reply(429, {"reason": "TooManyProviderTokenUpdates"}), 1),
         (Reply(503, {"reason": "ServiceUnavailable"}, {"retry-after": "2000"}), 5),
         (Reply(403, {"reason": "InvalidProviderToken"}), 1),
+        (Reply(403, {"reason": "BadEnvironmentKeyInToken"}), 1),
         (Reply(400, {"reason": "DeviceTokenNotForTopic"}), 5),
     ],
 )
@@ -324,18 +337,14 @@ def test_one_error_among_many_successes_stops_nobody(services: PushServices, pos
     assert len(services.received) == 100
 
 
-def _firebase(status: int, code: str, message: str = "no") -> Reply:
-    return Reply(status, {"error": {"code": status, "message": message, "details": [{"errorCode": code}]}})
-
-
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("address", "reply"),
     [
-        (ANDROID, _firebase(400, "INVALID_ARGUMENT", "Invalid value at 'message.data'")),
+        (ANDROID, firebase_error(400, "INVALID_ARGUMENT", "Invalid value at 'message.data[token]'")),
+        (ANDROID, apple_error_through_firebase(400, "BadCollapseId")),
         (BROWSER, Reply(413, {"errno": 104})),
         (IPHONE, Reply(400, {"reason": "BadCollapseId"})),
-        (IPHONE, Reply(403, {"reason": "Forbidden"})),
         (IPHONE, Reply(413, {"reason": "PayloadTooLarge"})),
         (BROWSER, Reply(400, {"errno": 110})),
     ],
@@ -364,7 +373,8 @@ def test_a_permanent_refusal_is_buried_without_a_retry(
     ("register", "reply"),
     [
         (register_apns, Reply(400, {"reason": "DeviceTokenNotForTopic"})),
-        (register_fcm, _firebase(403, "SENDER_ID_MISMATCH")),
+        (register_apns, Reply(403, {"reason": "Forbidden"})),
+        (register_fcm, firebase_error(403, "SENDER_ID_MISMATCH", "SenderId mismatch")),
     ],
 )
 @pytest.mark.parametrize("users", [[], list(range(30))], ids=["single", "announcement"])
@@ -437,19 +447,91 @@ def test_crashes_and_duplicates_keep_a_notifications_id(ada: str, services: Push
 
 
 def test_devices_that_are_gone_are_deleted(ada: str, services: PushServices, postroom: Any) -> None:
-    unregistered = {"error": {"code": 404, "details": [{"errorCode": "UNREGISTERED"}], "message": "not found"}}
     invalid = "The registration token is not a valid FCM registration token"
     answers = {
         IPHONE: Reply(410, {"reason": "Unregistered", "timestamp": int(time.time() * 1000) + 1000}),
         TEST_IPHONE: Reply(400, {"reason": "BadDeviceToken"}),
-        ANDROID: Reply(404, unregistered),
-        OLD_ANDROID: Reply(400, {"error": {"details": [{"errorCode": "INVALID_ARGUMENT"}], "message": invalid}}),
+        ANDROID: firebase_error(404, "UNREGISTERED", "Requested entity was not found."),
+        OLD_ANDROID: firebase_error(400, "INVALID_ARGUMENT", invalid),
         BROWSER: Reply(410),
     }
     services.fault = lambda request: None if request.host == GOOGLE_LOGIN else answers[request.address]
     push(ada, Notification("Hello"))
     assert postroom.drain().done == 1
     assert not Device.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("status", "reason"), [(400, "BadDeviceToken"), (410, "Unregistered"), (410, "ExpiredToken")]
+)
+def test_a_dead_iphone_behind_firebase_is_deleted(status, reason, services, postroom):
+    register_fcm("ada", ANDROID)
+    services.fault = lambda request: apple_error_through_firebase(status, reason) if request.host == FCM else None
+    push("ada", Notification("Hello"))
+    assert postroom.drain(raises=False).buried == 0
+    assert not Device.objects.exists()
+
+
+WRONG_SETTINGS = {
+    "403 BadEnvironmentKeyInToken": (APNS, Reply(403, {"reason": "BadEnvironmentKeyInToken"})),
+    "403 SERVICE_DISABLED: Firebase Cloud Messaging API has not been used": (FCM, API_DISABLED),
+    "THIRD_PARTY_AUTH_ERROR: InvalidProviderToken": (FCM, apple_error_through_firebase(403, "InvalidProviderToken")),
+    "DeviceTokenNotForTopic": (FCM, apple_error_through_firebase(400, "DeviceTokenNotForTopic")),
+    "TopicDisallowed": (FCM, apple_error_through_firebase(400, "TopicDisallowed")),
+    "400 invalid_grant: Invalid JWT Signature.": (
+        GOOGLE_LOGIN,
+        Reply(400, {"error": "invalid_grant", "error_description": "Invalid JWT Signature."}),
+    ),
+    "403 BadJwtToken": (MOZILLA, Reply(403, {"reason": "BadJwtToken"})),
+    "400 BadVapidPublicKey": (MOZILLA, Reply(400, {"reason": "BadVapidPublicKey"})),
+    "400 VapidPkHashMismatch": (MOZILLA, Reply(400, {"reason": "VapidPkHashMismatch"})),
+    "401 Unauthorized: Invalid token": (MOZILLA, Reply(401, {"error": "Unauthorized", "message": "Invalid token"})),
+}
+
+
+@pytest.mark.parametrize("words", WRONG_SETTINGS)
+def test_wrong_settings_keep_the_device_and_show_the_reason(words, services, postroom):
+    host, reply = WRONG_SETTINGS[words]
+    if host == MOZILLA:
+        register_browser("ada", services.subscription("ada"))
+    else:
+        (register_apns if host == APNS else register_fcm)("ada", IPHONE)
+    services.fault = lambda request: reply if request.host == host else None
+    push("ada", Notification("Hello"))
+    errors = []
+    try:
+        postroom.drain()
+    except (Bury, Refused) as error:
+        errors.append(error)
+    assert [isinstance(error, Refused) for error in errors] == [True]
+    assert words in headline(str(errors[0]))
+    assert Device.objects.count() == 1
+
+
+def test_iphones_back_off_while_firebase_has_a_revoked_apple_key(services):
+    for number in range(10):
+        register_fcm(number, f"installation-{number}")
+    register_fcm("ada", ANDROID)
+    *iphones, android = Device.objects.order_by("pk")
+    revoked = apple_error_through_firebase(403, "InvalidProviderToken")
+    services.fault = lambda request: revoked if request.host == FCM and request.address != ANDROID else None
+    sender = Services()
+
+    async def send(device):
+        await sender.send(str(device.pk), device, DevicePush(device.pk, "", "id", 0, Notification("Hi")), 60)
+
+    async def story():
+        pauses = [(await asyncio.gather(send(iphone), return_exceptions=True))[0] for iphone in iphones]
+        await send(android)
+        await sender.client.close()
+        return pauses
+
+    for pause in asyncio.run(story()):
+        assert isinstance(pause, Paused)
+        assert 5 <= pause.delay(waited=0) <= 10
+        assert 50 <= pause.delay(waited=100) <= 100
+        assert pause.delay(waited=80_000) <= 900
+    assert [delivery.address for delivery in services.received] == [ANDROID]
 
 
 def test_a_device_that_has_registered_again_stays(ada: str, services: PushServices, postroom: Any) -> None:
@@ -752,25 +834,23 @@ def test_unlisted_push_services_are_refused(services: PushServices, postroom: An
     register_browser("ada", services.subscription("ada") | {"endpoint": "https://push.example.com/1"})
     settings.PUSH_BROWSER_SERVICES = []
     push("ada", Notification("Hello"))
+    with pytest.raises(Refused, match="PUSH_BROWSER_SERVICES"):
+        postroom.drain()
+    assert not services.connections
+    assert Device.objects.exists(), "the setting may be wrong"
+
+
+def test_a_subscription_waits_for_its_key(services: PushServices, postroom: Any, settings: Any) -> None:
+    """The worker's settings may lack the key by mistake."""
+    key = settings.PUSH_VAPID_KEY = "yfWPiYE-n46HLnH0KqZOF1fJJU3MYrct3AELtAQ-oRw"
+    register_browser("ada", services.subscription("ada"))
+    settings.PUSH_VAPID_KEY = None
+    push("ada", Notification("Hello"))
+    with pytest.raises(Refused, match="PUSH_VAPID_KEY"):
+        postroom.drain()
+    settings.PUSH_VAPID_KEY, settings.SECRET_KEY = key, "another"
     postroom.drain()
-    assert not Device.objects.exists(), "it was allowed when it registered"
-
-
-@pytest.mark.medium
-def test_a_subscription_for_another_key_is_not_used(
-    ada: str, services: PushServices, postroom: Any, settings: Any
-) -> None:
-    """A new key invalidates the subscription. The browser subscribes again on its next visit."""
-    settings.SECRET_KEY = "another"
-    push(ada, Notification("Hello"))
-    assert postroom.drain().done == 1
-    assert len(services.received) == 4
-    settings.PUSH_VAPID_KEY = "yfWPiYE-n46HLnH0KqZOF1fJJU3MYrct3AELtAQ-oRw"
-    register_browser(ada, services.subscription("ada"))
-    settings.SECRET_KEY = "yet another"
-    push(ada, Notification("Hello"))
-    assert postroom.drain().done == 1
-    assert len(services.received) == 9
+    assert len(services.received) == 1
 
 
 @pytest.mark.slow
