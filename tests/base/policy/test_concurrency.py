@@ -1,7 +1,9 @@
 """The rule for a queue's concurrency. ``tests/core/consumer/sizing`` has it in a consumer."""
 
 import heapq
+import math
 import statistics
+from random import Random
 
 import pytest
 
@@ -196,3 +198,78 @@ def test_scatter_does_not_hide_a_partner_that_slows_down(kind, capacity):
         loads.append(statistics.fmean(running for _, running in later_starts))
     assert statistics.median(loads) <= 2 * capacity
     assert max(loads) < 48
+
+
+@pytest.mark.parametrize("seconds", [1.5, 2, 4, 20])
+def test_jobs_that_are_no_quicker_after_a_cut_get_their_slots_back(seconds):
+    backlog = Backlog(64)
+    backlog.run(5, lambda jobs: 0.1)
+    limits = backlog.run(12, lambda jobs: 0.1 * seconds)
+    assert min(limits) == 16
+    assert limits[-3:] == [64] * 3
+    assert backlog.rule.bottleneck is Bottleneck.CEILING
+
+
+def test_jobs_get_their_slots_back_each_time_that_they_become_slower():
+    backlog = Backlog(64)
+    backlog.run(5, lambda jobs: 0.1)
+    assert backlog.run(7, lambda jobs: 0.3)[-1] == 64
+    assert backlog.run(7, lambda jobs: 0.9)[-1] == 64
+
+
+def test_jobs_that_become_slower_than_growth_explains_get_their_slots_back():
+    backlog = Backlog(64)
+    backlog.run(2, lambda jobs: 1)
+    limits = backlog.run(10, lambda jobs: 4)
+    assert limits[:7] == [32, 16, 8, 8, 8, 8, 32]
+    assert limits[-1] > 32
+
+
+@pytest.mark.parametrize("capacity", [2, 4, 12, 24])
+def test_the_cuts_stay_if_a_partner_has_lost_capacity(capacity):
+    backlog = Backlog(64)
+    backlog.run(5, lambda jobs: 0.1)
+    limits = backlog.run(60, lambda jobs: 0.1 * max(1, jobs / capacity))
+    assert max(limits[3:]) <= 2 * max(8, capacity)
+
+
+def late_load(seed, *, workers, scatter, capacity=math.inf, slowdown=1, since=15):
+    """Lets workers call one partner for 90 seconds, and returns the mean number of calls in the last 30. A call takes
+    about a second. From ``since`` on, it takes ``slowdown`` times as long, and longer still beyond ``capacity``."""
+    random = Random(seed)
+    rules = [ConcurrencyLimit() for _ in range(workers)]
+    running = [0] * workers
+    endings = sorted((random.random(), worker, 0.0) for worker in range(workers))
+    call_seconds = 0.0
+    while endings[0][0] < 90:
+        now, worker, seconds = heapq.heappop(endings)
+        rule = rules[worker]
+        if seconds:
+            running[worker] -= 1
+            rule.ended(now, seconds, 1, succeeded=True)
+        while running[worker] < rule.slots(now):
+            running[worker] += 1
+            seconds = min(8, random.lognormvariate(0, scatter))
+            if now >= since:
+                seconds *= slowdown * max(1, sum(running) / capacity)
+            heapq.heappush(endings, (now + seconds + 1e-6, worker, seconds))
+            call_seconds += max(0, min(90, now + seconds) - max(60, now))
+        rule.filled()
+    return call_seconds / 30
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("scatter", [0.05, 0.7])
+@pytest.mark.parametrize("workers", [1, 4])
+def test_workers_keep_their_slots_if_their_partner_is_merely_slower(workers, scatter):
+    loads = [late_load(seed, workers=workers, scatter=scatter, slowdown=3) for seed in range(5)]
+    assert statistics.median(loads) >= 56 * workers
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("scatter", [0.05, 0.7])
+@pytest.mark.parametrize("since", [0, 15])
+@pytest.mark.parametrize(("workers", "capacity"), [(1, 12), (3, 32), (4, 40), (8, 100)])
+def test_workers_spare_an_overloaded_partner_that_they_share(workers, capacity, since, scatter):
+    loads = [late_load(seed, workers=workers, scatter=scatter, capacity=capacity, since=since) for seed in range(5)]
+    assert statistics.median(loads) <= 2.5 * capacity
