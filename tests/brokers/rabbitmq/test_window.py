@@ -3,11 +3,12 @@
 import asyncio
 import random
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 
+import pika
 import pytest
 
-from postroom.base.wire.headers import URGENT
+from postroom.base.wire.headers import KEY, URGENT
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import topology
 from testbed.scene import until
@@ -65,6 +66,54 @@ def test_a_worker_with_several_consumers_is_counted_once(broker, rabbit_node):
         second.take(queue, 1)
         assert broker.figures(queue).consumers == 2
         assert first.shared(queue)
+
+
+@pytest.fixture
+def three_consumers_per_channel(rabbit_node):
+    """Sets ``consumer_max_per_channel``, and skips the test if the server ignores it."""
+    rabbit_node.evaluate("application:set_env(rabbit, consumer_max_per_channel, 3)")
+    try:
+        with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
+            channel = connection.channel()
+            queue = channel.queue_declare("", exclusive=True).method.queue
+            with suppress(pika.exceptions.ConnectionClosedByBroker):
+                for _ in range(4):
+                    channel.basic_consume(queue, print)
+                pytest.skip("this RabbitMQ has no consumer_max_per_channel")
+        yield
+    finally:
+        rabbit_node.evaluate("application:unset_env(rabbit, consumer_max_per_channel)")
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.medium
+def test_a_growing_prefetch_needs_only_three_consumers(three_consumers_per_channel, broker, caplog):
+    queue = new_queue()
+    broker.publish(queue, [message(0, **{URGENT: True}) for _ in range(20)] + messages(20), 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        held = []
+        for prefetch in range(2, 14):
+            consumer.subscribe(queue, prefetch, beyond=1)
+            held += consumer.next(queue, max(0, prefetch - len(held)))
+        for _ in range(20):
+            consumer.ack([held.pop(0)])
+            held += consumer.next(queue, 1)
+    assert "was lost" not in caplog.text
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.slow
+def test_shards_are_taken_and_given_up_with_three_consumers(three_consumers_per_channel, broker, caplog):
+    queue = new_queue()
+    broker.declare(queue, keys=True)
+    events = [message(0, **{KEY: str(key)}, **headers) for key in range(100) for headers in ({}, {URGENT: True})]
+    broker.publish(queue, events, 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe_ordered(queue, 10)
+        consumer.ack(consumer.next(queue, len(events)))
+        consumer.unsubscribe(queue)
+        eventually(lambda: broker.figures(queue).consumers == 0)
+    assert "was lost" not in caplog.text
 
 
 # On the simulated server

@@ -281,10 +281,10 @@ class RabbitMQSubscription:
             await self._replace_consumers(window)
 
     async def _grow(self, window: Window) -> None:
-        if prefetch := self.windows.plan(window).addition:
-            await self._consume(window, prefetch)
-        else:
+        if window.consumers:
             await self._replace_consumers(window)
+        else:
+            await self._consume(window, self.windows.plan(window).prefetch)
         self._ack_sender.is_holding_back = False
         self._ack_sender.send()  # The window may go on growing for a while.
 
