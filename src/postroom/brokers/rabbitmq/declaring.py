@@ -173,10 +173,12 @@ async def flush(channel: Channel) -> None:
     memory, and Ra the name of the last queue. If the node is killed then, it undoes the transaction, and the queue is
     empty and has no leader. Creating another queue writes both to disk, so this creates one and deletes it. If
     the virtual host has no room for it, RabbitMQ closes the channel, and this waits for those two seconds instead.
+
+    The queue has two replicas, which are a majority of three nodes. A third might be down, and would be waited for.
     """
     name = f"postroom.flush.{new_id()}"
     try:
-        await queue(name, QUORUM).declare(channel)
+        await queue(name, {**QUORUM, "x-quorum-initial-group-size": 2}).declare(channel)
     except QueueLimitReached:
         await asyncio.sleep(WRITE_DELAY)
     else:
