@@ -95,6 +95,12 @@ def test_foreign_properties_become_what_headers_may_be() -> None:
     assert abs(received.published - time.time()) < TIMEOUT
 
 
+@pytest.mark.parametrize("counts", [{"x-acquired-count": 2}, {"x-acquired-count": 2, "x-delivery-count": 1}])
+def test_returns_that_rabbitmq_does_not_count_as_failures_are_returns_too(counts) -> None:
+    decoded = messages.decode(b"".join(pika.BasicProperties(headers=counts).encode()), b"")
+    assert (decoded.returns, decoded.message.headers) == (2, {})
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "garbage", [b"", b"\xff\xff", b"\x20\x00\xff\xff\xff\xff", b"\x20\x00\x00\x00\x00\x03\x01aZ"]
