@@ -225,10 +225,12 @@ class RabbitMQBroker(Broker):
 
     def _count_workers(self, consumers: dict[str, int], age: float = 0.0) -> dict[str, int]:
         """Returns the number of workers of each queue, or that of its AMQP ``consumers`` if they cannot be asked."""
-        doubtful_counts = {queue: count for queue, count in consumers.items() if count > 1}
+        doubtful_counts = {
+            queue: count for queue, count in consumers.items() if census.is_doubtful(count, self._address)
+        }
         if not doubtful_counts:
             return consumers
-        return consumers | (self._ask_workers(census.count_workers, doubtful_counts, age) or {})
+        return consumers | (self._ask_workers(census.count_workers, self._address, doubtful_counts, age) or {})
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Broadcasts a question to the consumers, and passes their answers to ``take`` for up to ``seconds``. Needs

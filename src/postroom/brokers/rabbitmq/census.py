@@ -1,22 +1,28 @@
 """Counts the workers of a queue.
 
-RabbitMQ counts AMQP consumers, and a worker that has changed its prefetch may have several: see ``window``. So if a
-queue has more than one, the workers are asked how many they have. Each consumer that nobody claims counts as one more
-worker. It may belong to another program.
+RabbitMQ counts AMQP consumers, and a worker that has changed its prefetch may have several: see ``window``. So the
+workers are asked how many they have. Each consumer that nobody claims counts as one more worker, because it may
+belong to a worker that hangs or to another program. But RabbitMQ also counts the consumers of a lost node until that
+returns, so while a node is down, only the workers that answer are counted.
 """
 
+import asyncio
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import aclosing
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
-from . import absences, topology
-from .amqp.connection import AMQPConnection
+from postroom.errors import BrokerError
 
-TIMEOUT: Final = 2.0  # seconds to wait while several consumers are unclaimed
+from . import absences, topology
+from .address import Address
+from .amqp.connection import AMQPConnection
+from .connecting import reach
+
+TIMEOUT: Final = 2.0  # seconds to wait for the workers' answers, and then for the nodes'
 STRAGGLER_TIMEOUT: Final = 0.3  # seconds to wait if a worker claims several, of which some may have gone
 COUNT_AGE: Final = 2.0  # seconds that may pass between a count of the consumers and a worker's answer
 
@@ -47,7 +53,14 @@ def answer(body: bytes, count: Callable[[Question], Answer]) -> bytes | None:
     return msgspec.json.encode(count(question))
 
 
-async def count_workers(connection: AMQPConnection, consumers: Mapping[str, int], age: float) -> dict[str, int]:
+def is_doubtful(consumer_count: int, address: Address) -> bool:
+    """Returns whether so many consumers may be fewer workers. Without a cluster, one consumer is one worker."""
+    return consumer_count > (0 if len(address.hosts) > 1 else 1)
+
+
+async def count_workers(
+    connection: AMQPConnection, address: Address, consumers: Mapping[str, int], age: float
+) -> dict[str, int]:
     """Returns the number of workers of each queue, given its number of ``consumers`` up to ``age`` seconds ago.
     Raises BrokerError."""
     unclaimed = dict(consumers)
@@ -63,15 +76,19 @@ async def count_workers(connection: AMQPConnection, consumers: Mapping[str, int]
                     workers[queue] += share.is_present
                     unclaimed[queue] -= share.consumers
                     has_several = has_several or share.consumers > 1
-            if time.monotonic() >= asked_at + _seconds_to_wait(unclaimed.values(), has_several=has_several):
+            may_have_stragglers = has_several and time.monotonic() < asked_at + STRAGGLER_TIMEOUT
+            if not may_have_stragglers and not is_doubtful(max(unclaimed.values()), address):
                 break
+    if len(address.hosts) > 1 and any(count > 0 for count in unclaimed.values()) and await _has_lost_node(address):
+        return workers
     return {queue: workers[queue] + max(0, unclaimed[queue]) for queue in consumers}
 
 
-def _seconds_to_wait(unclaimed_counts: Collection[int], *, has_several: bool) -> float:
-    """Returns how long further answers could change the result. A single unclaimed consumer is one worker anyway."""
-    if max(unclaimed_counts) > 1:
-        return TIMEOUT
-    if has_several:
-        return STRAGGLER_TIMEOUT
-    return 0.0
+async def _has_lost_node(address: Address) -> bool:
+    try:
+        async with asyncio.timeout(TIMEOUT):
+            for host, port in address.hosts:
+                await (await reach(host, port, address)).close()
+    except (BrokerError, TimeoutError):
+        return True
+    return False
