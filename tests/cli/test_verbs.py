@@ -148,11 +148,11 @@ def test_purge_asks_first_and_prints_the_count(project: Project) -> None:
     assert project.on_terminal("purge_queue", project.invites, typed="n\n").status == 1
     assert project.figures(project.invites)["ready"] == 3
     shown = project.on_terminal("purge_queue", project.invites, typed="y\n")
-    assert "Delete 3 jobs of" in shown.out
-    assert own_events(shown.out).endswith(f"3 jobs of {project.invites} deleted\n")
+    assert "Delete 3 jobs " in shown.out
+    assert shown.out.endswith(f"3 jobs of {project.invites} deleted\n")
     assert project.figures(project.invites)["ready"] == 0
     output = project.ok("purge_queue", project.invites, "--yes")
-    assert own_events(output) == f"0 jobs of {project.invites} deleted\n"
+    assert output == f"0 jobs of {project.invites} deleted\n"
 
 
 @pytest.mark.medium
@@ -194,23 +194,12 @@ def test_a_paused_queue_with_a_worker_is_not_removed(project: Project) -> None:
         worker.communicate(timeout=TIMEOUT)
 
 
-def own_events(told: str) -> str:
-    """Without the line on delayed events, which those of other tests on a shared broker bring about."""
-    return told.replace(
-        "delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive\n", ""
-    )
-
-
-def test_purge_warns_of_delayed_events_where_they_stay(project: Project) -> None:
+def test_purge_deletes_delayed_jobs(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
     project.ok("publish", project.invites, TEAM_7, "--delay", "120")
-    output = project.ok("purge_queue", project.invites, "--yes")
-    if not project.broker.startswith("amqp"):
-        assert output == f"2 jobs of {project.invites} deleted\n"
-    else:
-        assert "1 job of" in output
-        assert "will still arrive" in output
+    if project.broker.startswith("amqp"):
         assert "scheduled jobs of all queues together: " in project.ok("queues", project.invites)
+    assert project.ok("purge_queue", project.invites, "--yes") == f"2 jobs of {project.invites} deleted\n"
 
 
 @pytest.mark.medium

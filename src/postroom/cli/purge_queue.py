@@ -1,7 +1,7 @@
 """Deletes the jobs that wait in a queue, or its dead letters. Jobs that workers hold are not deleted.
 
-Waiting and sleeping flows are deleted with the jobs, without compensation. On RabbitMQ, delayed jobs will still
-arrive.
+Waiting and sleeping flows are deleted with the jobs, without compensation. The exit status is 1 if some
+waiting jobs may be left.
 
 After you have renamed or deleted a job or flow, ``--remove`` deletes its old queue with all its parts, jobs, dead
 letters and unfinished flows. It refuses a queue that the application declares or a worker serves.
@@ -14,6 +14,7 @@ from typing import Any
 from postroom.base.formatting import pluralize
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.administration import IncompletePurge
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
@@ -37,7 +38,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Deletes the waiting events or the dead letters of one queue or all, and records that in the audit log. Returns
-    exit status 1 if the user does not confirm."""
+    exit status 1 if the user does not confirm, or if some events may be left."""
     if args.all == (args.name is not None):
         raise UsageError("name either one queue or --all")
     if args.remove:
@@ -54,16 +55,23 @@ def run(args: Any) -> int:
     noun = "dead letter" if args.dead else "job"
     total = sum(figures.dead if args.dead else figures.ready + (figures.delayed or 0) for figures in queues.values())
     scope = pluralize(len(queues), "queue") if args.all else args.name
-    if not confirmed(f"Delete {pluralize(total, noun)} of {scope} permanently?", yes=args.yes):
+    amount = pluralize(total, noun)
+    if not args.dead and any(figures.delayed is None for figures in queues.values()):
+        amount += " and all delayed jobs"
+    if not confirmed(f"Delete {amount} of {scope} permanently?", yes=args.yes):
         show("nothing was deleted", file=sys.stderr)
         return 1
+    status = 0
     for name in queues:
-        deleted_count = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
+        try:
+            deleted_count = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
+        except IncompletePurge as error:
+            show(f"postroom: {error}", file=sys.stderr)
+            deleted_count = error.deleted_count
+            status = 1
         record(broker, args, "purge", name, f"deleted {pluralize(deleted_count, noun)} of {name}")
         show(f"{pluralize(deleted_count, noun)} of {name} deleted")
-    if not args.dead and any(figures.delayed is None for figures in queues.values()) and broker.delayed():
-        show("delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive")
-    return 0
+    return status
 
 
 def _remove(args: Any) -> int:

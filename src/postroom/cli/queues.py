@@ -198,7 +198,7 @@ def _format_row(state: ListedQueue, summary: QueueSummary, thresholds: CheckThre
     scheduled = format_count(summary.scheduled)
     if summary.is_sample:
         retrying = f"≥{retrying}"
-        scheduled = f"≤{scheduled}"
+        scheduled = UNKNOWN if summary.scheduled is None else f"≤{scheduled}"
     return [
         safe(summary.queue),
         format_count(summary.ready),

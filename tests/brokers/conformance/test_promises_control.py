@@ -201,13 +201,9 @@ def test_purge_spares_what_is_in_hand(site: Site, broker: Broker, queue: str) ->
     assert ids(broker.peek(queue, 9)) == ids(deliveries[2:])
 
 
-def test_purge_takes_delayed_events_where_it_can_tell_them(site: Site, broker: Broker, queue: str) -> None:
+def test_purge_takes_delayed_events(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, messages(3), 0.5, 30)
     broker.publish(queue, messages(2), 0, 30)
-    if not site.capabilities.deletes_events:
-        assert broker.purge(queue) == 2
-        eventually(lambda: broker.figures(queue).ready == 3, "the delayed events come all the same")
-        return
     assert broker.purge(queue) == 5
     broker.publish(queue, [last := message()], 0.6, 30)
     assert ids(site.consumer().take(queue, 1)) == [last.id]  # the delayed ones would have come before it

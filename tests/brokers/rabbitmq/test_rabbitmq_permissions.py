@@ -21,6 +21,7 @@ from postroom.base.wire.reply import Reply
 from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.administration import IncompletePurge
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import delays, old_data
 from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection, Channel
@@ -286,6 +287,20 @@ def test_restricted_accounts_cannot_administer(accounts: Accounts, account: str)
         with pytest.raises(BrokerError, match=f"refused for user '{account}'"):
             attempt()
     broker.close()
+
+
+@pytest.mark.medium
+def test_a_purge_says_that_it_may_not_delete_the_delayed_events(accounts: Accounts) -> None:
+    accounts.node.add_user("purger", "secret")
+    accounts.node.set_permissions("prod", "purger", ".*", ".*", "^purged.*")
+    url = re.sub("//.*@", "//purger:secret@", accounts.url("shop-deploy"))
+    with closing(connect(accounts.url("shop-deploy"))) as deploy, closing(connect(url)) as purger:
+        deploy.publish("purged", [message()], 0, 30)
+        deploy.publish("purged", [message()], 3600, 30)
+        with pytest.raises(IncompletePurge, match="may not read RabbitMQ's delay queues") as caught:
+            purger.purge("purged")
+        assert caught.value.deleted_count == 1
+        assert deploy.purge("purged") == 1
 
 
 @pytest.mark.slow

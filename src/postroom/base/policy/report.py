@@ -198,6 +198,19 @@ class KeyBacklog(Struct, frozen=True):
         return [key for key in self.busiest if key.reason not in (KeyWait.PAUSE, KeyWait.HOLD)]
 
 
+class HeldLines(Struct, frozen=True):
+    """The events that wait in one consumer for their ordering key, because the broker keeps no lines. The broker
+    counts them as in hand."""
+
+    followers: int = 0  # those behind an earlier event of their key
+    retrying: int = 0  # those that await a retry at the head of their line
+    behind_retries: int = 0  # the followers of these
+
+    @property
+    def total(self) -> int:
+        return self.followers + self.retrying
+
+
 class HistoryProgress(Struct, frozen=True):
     """How much of the history a consumer has recorded since its start, and how much of that it has written."""
 
@@ -254,6 +267,7 @@ class ConsumerReport(Struct, frozen=True):
     draining: bool = False  # it starts no event until its running ones have ended, because a reload changed the queue
     traits: QueueTraits | None = None  # while there is a ``bottleneck``
     key_means: dict[str, float] = {}  # the recent run time of an event of each busy key
+    lines: HeldLines = HeldLines()  # ``in_hand`` does not include these
 
     @property
     def started(self) -> int:
@@ -310,7 +324,7 @@ def main_occupant(reports: Sequence[ConsumerReport]) -> Occupant | None:
 
 def time_to_clear(ready: int, reports: Sequence[ConsumerReport]) -> float | None:
     """Estimates the seconds until the backlog is drained if no new events arrive, or returns None if that is unknown.
-    ``ready`` is the number of events in the broker's queue."""
+    ``ready`` is the number of events in the broker's queue and of the followers in the consumers' ``lines``."""
     events = backlog(ready, reports)
     if events == 0:
         return 0.0
@@ -386,9 +400,14 @@ def binding_limit(ready: int, reports: Sequence[ConsumerReport]) -> LimitReport 
 def backlog(ready: int, reports: Sequence[ConsumerReport]) -> int:
     """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits.
     Those behind a retry or a hold of their key do not count, because no consumer could start them."""
-    blocked_count = max((report.keys.blocked for report in reports if report.keys), default=0)
     prefetched_count = sum(max(0, report.in_hand - report.slots) for report in reports)
-    return max(0, ready - blocked_count) + count_postponed(reports) + prefetched_count
+    return max(0, ready - count_blocked(reports)) + count_postponed(reports) + prefetched_count
+
+
+def count_blocked(reports: Sequence[ConsumerReport]) -> int:
+    """Returns how many of the ready events wait for a retry, a pause or a hold of their key."""
+    in_broker = max((report.keys.blocked for report in reports if report.keys), default=0)
+    return in_broker + sum(report.lines.behind_retries for report in reports)
 
 
 def count_postponed(reports: Sequence[ConsumerReport]) -> int:

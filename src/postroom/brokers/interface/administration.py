@@ -7,10 +7,19 @@ from typing import Protocol
 from postroom.base.wire.headers import SUPERSEDES
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
+from postroom.errors import BrokerError
 
 DeletedCallback = Callable[[list[Message]], bool]
 """Receives events that were deleted, and returns whether it wants further ones. The list may be empty. It must not
 block."""
+
+
+class IncompletePurge(BrokerError):
+    """A purge has deleted ``deleted_count`` events, but other waiting events may be left."""
+
+    def __init__(self, queue: str, deleted_count: int, reason: str) -> None:
+        super().__init__(f"{queue} is only partly purged, because {reason}")
+        self.deleted_count = deleted_count
 
 
 class MoveCallback(Protocol):
@@ -33,7 +42,7 @@ class Administration(ABC):
 
     deletes_events = True
     """Whether the broker can delete a single waiting event. Otherwise ``cancel`` records it in the stream
-    ``CANCELLED`` for the consumer that receives it to drop it, and ``purge`` leaves delayed events."""
+    ``CANCELLED`` for the consumer that receives it to drop it."""
 
     @abstractmethod
     def cancel(
@@ -73,8 +82,8 @@ class Administration(ABC):
 
     @abstractmethod
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
-        """Deletes the ready events, and the delayed ones if the broker knows their queue. Events that consumers hold
-        are not affected. Returns how many were deleted."""
+        """Deletes the ready and the delayed events, and returns their number. Events that consumers hold are not
+        affected. Raises IncompletePurge if delayed events may be left."""
 
     @abstractmethod
     def delete_queue(self, queue: str) -> bool:

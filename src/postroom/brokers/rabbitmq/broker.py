@@ -23,7 +23,13 @@ from postroom.base.wire.reply import Reply
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import CANCELLED, Entry, PageCallback, StreamReader
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted, overtakes
+from postroom.brokers.interface.administration import (
+    DeletedCallback,
+    IncompletePurge,
+    MoveCallback,
+    ignore_deleted,
+    overtakes,
+)
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
 from postroom.brokers.questions import AnswerCallback, CancelMode, Question, ReportQuestion
@@ -48,7 +54,7 @@ from . import (
     topology,
     unroutable,
 )
-from .amqp.connection import AMQPConnection, Resource
+from .amqp.connection import AMQPConnection, NotPermitted, Resource
 from .connecting import NodeCheck, connect
 from .control_thread import ControlThread
 from .publisher import RabbitMQPublisher
@@ -76,6 +82,9 @@ MANAGEMENT_RETRY_DELAY = 30.0
 LOOKUP_RETRY_DELAY = 30.0
 """Seconds before the workers are asked again what is missing, after that has failed."""
 
+PURGE_PASSES = 5
+"""How often a purge reads the delay queues at most. A pass misses the events that are moving between two of them."""
+
 CANCEL_TIMEOUT = 5.0
 """Seconds to wait for the publisher confirm of an entry in the stream of cancelled events."""
 
@@ -87,9 +96,9 @@ class RabbitMQBroker(Broker):
     """The broker at ``url`` (see ``address.parse``). Raises SettingsError if the URL is malformed. ``program`` is
     shown in RabbitMQ's list of connections.
 
-    AMQP has limits: ``queues`` is empty, ``figures`` lack ``in_hand``, ``delayed``, ``oldest`` and ``rate``, and
-    ``purge`` leaves delayed events. ``management``, the URL of the management API, adds the queue names, ``in_hand``
-    and ``rate``. Delays are rounded up to whole seconds, and can be 388 days at most.
+    AMQP has limits: ``queues`` is empty, ``figures`` lack ``in_hand``, ``delayed``, ``oldest`` and ``rate``.
+    ``management``, the URL of the management API, adds the queue names, ``in_hand`` and ``rate``. Delays are rounded
+    up to whole seconds, and can be 388 days at most.
     """
 
     keeps_positions = False
@@ -317,9 +326,12 @@ class RabbitMQBroker(Broker):
         """Deletes the events that ``which`` selects among the delayed ones and the ready ones that ``browse`` shows,
         and returns their number. Unlike ``cancel``, it knows that they have not run meanwhile."""
         which = _reporting(which, on_deleted)
-        has_delayed = self._request(delays.count) > 0
-        delayed = self._request(delayed_events.delete_delayed, self._reader, queue, which) if has_delayed else 0
+        delayed = self._delete_delayed(queue, which)
         return delayed + self._request(ready_events.delete_ready, self._reader, queue, which)
+
+    def _delete_delayed(self, queue: str, which: Callable[[Message], bool]) -> int:
+        has_delayed = self._request(delays.count) > 0
+        return self._request(delayed_events.delete_delayed, self._reader, queue, which) if has_delayed else 0
 
     def discard_items(self, queue: str, prefix: str) -> None:
         """Records the prefix like the id of a cancelled event, so that consumers delete the items on arrival."""
@@ -335,7 +347,17 @@ class RabbitMQBroker(Broker):
         return self._request(delayed_events.make_due, self._reader, queue, which)
 
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
-        return self._request(control.purge, queue, on_deleted)
+        deleted_count = 0
+        for _ in range(PURGE_PASSES):
+            try:
+                delayed_count = self._delete_delayed(queue, _reporting(lambda event: True, on_deleted))
+            except (Unsupported, NotPermitted, readers.QueueLocked) as error:
+                deleted_count += self._request(control.purge, queue, on_deleted)
+                raise IncompletePurge(queue, deleted_count, f"its delayed jobs cannot be deleted: {error}") from error
+            deleted_count += delayed_count + self._request(control.purge, queue, on_deleted)
+            if not delayed_count:
+                return deleted_count
+        raise IncompletePurge(queue, deleted_count, "delayed jobs keep arriving: stop their source, and purge again")
 
     def purge_dead(self, queue: str) -> int:
         return self._request(dead_letters.purge, queue)

@@ -14,7 +14,7 @@ from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Broker, has_flows
-from postroom.operate.events.cancel import purge_queue
+from postroom.operate.events.cancel import IncompletePurge, purge_queue
 from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.periods import Period
@@ -146,12 +146,20 @@ def _change_queue(request: HttpRequest, queue: str) -> HttpResponse:
         elif event := request.POST.get("stop"):
             stop_event(request, queue, event)
         elif "purge" in request.POST:
-            deleted_count = purge_queue(broker, queue)
-            record_action(request, "purge", queue, f"deleted {pluralize(deleted_count)} of {queue}")
+            _purge(request, broker, queue)
     finally:
         for name in changed_queues:
             get_monitor().forget(name)
     return redirect("postroom:queue", queue)
+
+
+def _purge(request: HttpRequest, broker: Broker, queue: str) -> None:
+    try:
+        deleted_count = purge_queue(broker, queue)
+    except IncompletePurge as error:
+        record_action(request, "purge", queue, f"deleted {pluralize(error.deleted_count)} of {queue}")
+        raise
+    record_action(request, "purge", queue, f"deleted {pluralize(deleted_count)} of {queue}")
 
 
 def _change_limits(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:

@@ -11,7 +11,6 @@ from postroom.brokers.interface.inspection import MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.consumer.schedules.schedule_publisher import schedule_stream_name
 from postroom.core.queues import registry
-from postroom.core.queues.deleted_events import DeletedEvents
 from postroom.errors import PostroomError, UnknownQueue
 from postroom.extensions.results.flow_rows import count_by_state, find_flow_rows
 from postroom.extensions.results.states import NOT_ENDED
@@ -89,9 +88,6 @@ def remove_leftovers(broker: Broker, leftovers: Leftovers) -> None:
 
 def _empty_queue(broker: Broker, queue: str) -> None:
     broker.declare(queue)  # Only its delayed events or its dead letters may be left.
-    if not broker.deletes_events:  # A purge would leave the delayed events.
-        with DeletedEvents(broker, queue, "its queue was purged") as deletions:
-            broker.cancel_many(queue, lambda event: True, deletions.add)
     purge_queue(broker, queue)
     purge_dead_letters(broker, queue)
     flow_rows = find_flow_rows(broker, queue)

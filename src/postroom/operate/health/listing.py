@@ -9,7 +9,13 @@ from msgspec import Struct, structs
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import QueueObservation, longest_running
 from postroom.base.policy.failures import FailureReport
-from postroom.base.policy.report import ConsumerReport, RunningEventReport, count_postponed, time_to_clear
+from postroom.base.policy.report import (
+    ConsumerReport,
+    RunningEventReport,
+    count_blocked,
+    count_postponed,
+    time_to_clear,
+)
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
@@ -88,7 +94,7 @@ class ListedQueue(Struct):
         if self.figures is None:
             return None
         seconds = time_to_clear(self.figures.ready, self.reports)
-        awaits_retries = seconds == 0 and any(report.keys and report.keys.blocked for report in self.reports)
+        awaits_retries = seconds == 0 and count_blocked(self.reports) > 0
         if awaits_retries or seconds is None:
             return None
         if not seconds:
@@ -104,6 +110,11 @@ class ListedQueue(Struct):
     def paused_by_key(self) -> int:
         """How many events wait because their key is paused."""
         return _count_paused_by_key(self.reports)
+
+    @property
+    def retrying_in_consumers(self) -> int:
+        """How many events await their retry in a consumer. The broker does not count them as delayed."""
+        return sum(report.lines.retrying for report in self.reports)
 
     @property
     def running(self) -> RunningEventReport | None:
@@ -201,7 +212,7 @@ def _list_from_broker(
     states = {state.queue: state for state in listing.queues}
     return QueueListing(
         [states.get(name) or ListedQueue(name, None) for name in names],
-        delayed=delayed,
+        delayed=delayed + sum(state.retrying_in_consumers for state in listing.queues),
         report_error=listing.report_error,
     )
 
@@ -275,6 +286,7 @@ def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: li
 
     if reports and figures.rate is None:
         figures = structs.replace(figures, rate=sum(report.rate for report in reports))
+    figures = _correct_for_held_lines(figures, reports)
     if figures.in_hand is None and len(reports) >= figures.consumers:
         figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
     figures = _correct_for_events_not_due(figures, reports)
@@ -283,6 +295,15 @@ def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: li
         reports = [_scale_postponed(report, share) for report in reports]
     figures = _correct_for_paused_keys(figures, reports)
     return ListedQueue(queue, figures, reports=reports)
+
+
+def _correct_for_held_lines(figures: Figures, reports: list[ConsumerReport]) -> Figures:
+    """Corrects the figures for events that wait for their key in a consumer, which the broker counts as in hand."""
+    in_hand = figures.in_hand
+    if in_hand is not None:
+        in_hand = max(0, in_hand - sum(report.lines.total for report in reports))
+    ready = figures.ready + sum(report.lines.followers for report in reports)
+    return structs.replace(figures, ready=ready, in_hand=in_hand)
 
 
 def _correct_for_events_not_due(figures: Figures, reports: list[ConsumerReport]) -> Figures:

@@ -19,7 +19,7 @@ class QueueSummary(Struct, frozen=True, kw_only=True):
         retrying: How many jobs wait for their next attempt.
         scheduled: How many jobs wait for their time. The timers of flows do not count.
         is_sample: Whether only some delayed jobs were read. Then ``retrying`` is a lower bound, and ``scheduled`` is
-            an upper bound.
+            an upper bound or unknown.
         postponed: How many jobs the queue's limits have postponed.
         dead: The number of dead letters.
         sleeping_flows: How many flows sleep.
@@ -77,6 +77,9 @@ def summarize_queue(state: ListedQueue, delayed_counts: DelayedCounts | None = N
         retrying = delayed_counts.retrying
         scheduled = _count_scheduled(state, delayed_counts)
         is_sample = delayed_counts.unread > 0
+    elif state.retrying_in_consumers:
+        retrying = state.retrying_in_consumers
+        is_sample = True
 
     longest_run_time = None
     if state.running is not None:

@@ -28,7 +28,9 @@ async def measure_backlog(
     ``active_queues`` are the queues that have had attempts since the last record. An idle consumer does not query the
     broker."""
     busy_reports = [
-        report for report in reports if report.queue in active_queues or report.in_hand or not _is_empty(report)
+        report
+        for report in reports
+        if report.queue in active_queues or report.in_hand or report.lines.total or not _is_empty(report)
     ]
     queues_to_count = [report.queue for report in busy_reports if broker.polls_cheaply or not _is_empty(report)]
     recorded_reports = reports if len(reports) <= FEW_QUEUES else busy_reports
@@ -42,7 +44,7 @@ async def measure_backlog(
                 if isinstance(figures, Figures):
                     ready_counts[queue] = figures.ready
     return {
-        report.queue: BacklogSample(ready_counts[report.queue], report.prefetched)
+        report.queue: BacklogSample(ready_counts[report.queue], report.prefetched + report.lines.followers)
         for report in recorded_reports
         if report.queue in ready_counts
     }
