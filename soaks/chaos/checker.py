@@ -130,9 +130,7 @@ def bounds(round: Round) -> Findings:
         faults = [fault for fault in reasons.for_a_second_copy(round, event, math.inf) if fault not in crashes]
         # A kill loses an outcome but copies nothing, unless a Celery task has published its retry and runs again.
         kills = 0 if workload.acks_late else sum(fault.harm is Harm.KILL_EXECUTOR for fault in faults)
-        lives = (1 + len(event.requeues)) * (
-            1 + len(faults) - kills + len(reasons.for_an_attempt_reset(round, event))
-        )
+        lives = (1 + len(event.requeues)) * (1 + len(faults) - kills)
         # A batch is halved until the event is alone. Each crash of a task counts.
         among_others = 0 if workload.is_task else (workload.batch_size or 1).bit_length()
         most = RUNS_OF_A_TASK if workload.is_task else min(workload.max_crashes, workload.max_attempts)

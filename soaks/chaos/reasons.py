@@ -4,7 +4,6 @@ A fault explains something only if it hit a process that could have had this eve
 """
 
 from collections.abc import Container
-from itertools import pairwise
 
 from .events import HARD_TIMEOUT, Event, Flow, Round, Run
 from .history import CRASH, Fault, Harm, Ticked
@@ -32,7 +31,7 @@ def for_a_duplicate(round: Round, event: Event) -> list[Fault]:
     faults = for_a_second_copy(round, event, float("inf"))
     repeating = [fault for fault in faults if not event.workload.is_task or _repeats_a_task(round, fault, event)]
     if not event.workload.acks_late:
-        return repeating + for_an_attempt_reset(round, event)
+        return repeating
     # A task that has lost its executor is delivered again to be buried, and that consumer may be lost in turn.
     deaths = [fault.at for fault in faults if fault not in repeating and _kills_only_an_executor(fault)]
     return repeating + [
@@ -46,21 +45,6 @@ def for_a_duplicate(round: Round, event: Event) -> list[Fault]:
             for node in round.plan.consumers
             if node in fault.nodes
         )
-    ]
-
-
-def for_an_attempt_reset(round: Round, event: Event) -> list[Fault]:
-    """The kills of executors that may have been starting while this ordered event waited for its retry. A consumer
-    that cannot start a worker returns its events, and RabbitMQ does not have their attempt counts."""
-    if round.plan.broker != "rabbitmq" or not event.workload.ordered:
-        return []
-    resets = [(run, again) for run, again in pairwise(event.runs) if run.outcome == "failed" and again.attempt == 1]
-    return [
-        fault
-        for fault in round.faults
-        if _kills_only_an_executor(fault)
-        if any(run.node in fault.nodes and run.at < fault.at < again.at for run, again in resets)
-        if not any(run.pid == fault.pid for other in round.events for run in other.runs)
     ]
 
 

@@ -301,24 +301,12 @@ class TestBounds:
         assert story.broken() == broken
 
     @pytest.mark.medium
-    @pytest.mark.parametrize(
-        ("broker", "ordered", "kill", "is_excused"),
-        [
-            ("rabbitmq", True, {}, True),
-            ("postgresql", True, {}, False),
-            ("rabbitmq", False, {}, False),
-            ("rabbitmq", True, {"nodes": [TWO]}, False),
-            ("rabbitmq", True, {"pid": EXECUTOR}, False),
-            ("rabbitmq", True, {"at": 0.5}, False),
-            ("rabbitmq", True, {"at": 13}, False),
-        ],
-    )
-    def test_a_failed_start_resets_the_attempts_of_an_ordered_event(self, broker, ordered, kill, is_excused):
-        story = Story(broker, ordered=ordered, max_attempts=3).publish("a").run("a", 16, node=TWO, attempt=3)
+    def test_a_failed_start_does_not_reset_the_attempts_of_an_ordered_event(self):
+        story = Story("rabbitmq", ordered=True, max_attempts=3).publish("a").run("a", 16, node=TWO, attempt=3)
         for at, node, attempt in [(1, ONE, 1), (2, ONE, 2), (12, TWO, 1), (14, TWO, 2)]:
             story.run("a", at, outcome="failed", node=node, attempt=attempt)
-        story.fault(Harm.KILL_EXECUTOR, **{"at": 10, "nodes": [ONE], "pid": EXECUTOR + 1, **kill})
-        assert story.broken() == ([] if is_excused else ["bounds", "duplicate"])
+        story.fault(Harm.KILL_EXECUTOR, at=10, nodes=[ONE], pid=EXECUTOR + 1)
+        assert story.broken() == ["bounds", "duplicate"]
 
 
 class TestOperator:

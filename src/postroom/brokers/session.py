@@ -160,7 +160,7 @@ class Session(ABC):
 
     async def put_back(self, delivery: Delivery, headers: Headers) -> bool:
         """Requeues an event with these headers and without the record of its start, ahead of the newer events.
-        Returns and raises like ``reschedule``. A broker that cannot ``note`` all headers must override this."""
+        Returns and raises like ``reschedule``. A broker that cannot withdraw a start must override this."""
         is_noted = await self.note(delivery, headers)
         if is_noted:
             self.give_back([delivery])
@@ -176,23 +176,18 @@ class Session(ABC):
         arrives before the acknowledgement. It is not confirmed: if it cannot be sent, that is logged, and the
         caller's deadline ends its wait."""
 
+    @abstractmethod
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
-        """Changes an event's headers in place, so that a redelivery has them. Returns False if the broker cannot do
-        that, or if the connection was lost. Every broker must at least store the header ``SUSPECT`` of an event
-        without a key; otherwise an event that kills its consumer is never buried. A note about an event with a key
-        takes effect before a later ``give_back``, even if it has not been awaited yet."""
-        return False
+        """Changes an event's headers in place, so that a redelivery has them. Returns False if the connection was
+        lost, or if the broker cannot store them now. A note about an event with a key takes effect before a later
+        ``give_back``, even if it has not been awaited yet."""
 
     async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
-        """Records that these events of one queue are about to start, so that ``started`` finds them after a
-        redelivery. Returns False if the connection was lost."""
+        """Records that these events of one queue are about to start, so that a redelivery has the header
+        ``STARTED``. Returns False if the connection was lost."""
         return all(
             [await self.note(delivery, delivery.message.headers | {h.STARTED: True}) for delivery in deliveries]
         )
-
-    async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Returns those of one queue's deliveries for which any session has called ``note_starts``."""
-        return [delivery for delivery in deliveries if h.STARTED in delivery.message.headers]
 
     @abstractmethod
     def give_back(self, deliveries: Sequence[Delivery]) -> None:

@@ -244,16 +244,13 @@ def test_an_ordered_event_is_retried_in_place_until_its_last_attempt() -> None:
         h.FIRST_FAILED: 1000.0,
         h.LAST_ERROR: "ValueError: no",
         h.TRACEBACK: "the traceback",
-        h.HELD: 1000.0,
     }
-    verdict = after(FailureKind.RETRY, message(held=10.0), 3600.0, limits)
+    verdict = after(FailureKind.RETRY, message(), 3600.0, limits)
     assert isinstance(verdict, RescheduleVerdict)
     assert verdict.delay == 3600.0
     assert h.GENERATION not in verdict.headers
-    assert isinstance(after(FailureKind.FAILED, message(held=10.0), limits=limits), RescheduleVerdict)
-    buried = after(FailureKind.FAILED, message(held=10.0, attempts=limits.max_attempts - 1), limits=limits)
+    buried = after(FailureKind.FAILED, message(attempts=limits.max_attempts - 1), limits=limits)
     assert isinstance(buried, BuryVerdict)
-    assert h.HELD not in h.for_requeue(buried.headers)
 
 
 ASKED: dict[str, str | float] = {"reply_to": "here", "deadline": 1010.0}

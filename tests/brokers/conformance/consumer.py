@@ -130,9 +130,6 @@ class Consumer:
     def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
         return self._run(self._session.note_starts(deliveries))
 
-    def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        return self._run(self._session.started(deliveries))
-
     def put_back(self, delivery: Delivery, headers: Headers) -> bool:
         return self._run(self._session.put_back(delivery, headers))
 

@@ -97,10 +97,9 @@ def test_an_event_that_is_put_back_stays_ahead_and_has_not_started(site: Site, b
     for delivery in deliveries:
         assert consumer.put_back(delivery, wire_headers.rescheduled(delivery.message.headers))
     eventually(lambda: broker.figures(queue).ready == 6, "all are ready")
-    other = site.consumer()
-    again = other.take(queue, 6)
+    again = site.consumer().take(queue, 6)
     assert ids(again) == ids(sent)
-    assert not other.started(again)
+    assert not any(wire_headers.STARTED in delivery.message.headers for delivery in again)
 
 
 def test_closing_gives_back_what_is_in_hand(site: Site, broker: Broker, queue: str) -> None:

@@ -169,7 +169,7 @@ def test_other_keys_are_had_by_others(site: Site, broker: Broker, queue: str) ->
 def test_attempts_that_are_noted_reach_the_consumer_that_takes_the_key_over(
     site: Site, broker: Broker, queue: str
 ) -> None:
-    if not site.capabilities.keeps_positions or not site.other_processes:
+    if not site.other_processes:
         pytest.skip("this broker stores no notes for other processes")
     broker.publish(queue, keyed("a"), 0, 30)
     consumer = site.consumer()

@@ -219,7 +219,7 @@ def test_two_workers_run_each_job_once_through_every_change_of_keys(real_stage):
 @pytest.mark.parametrize("after", [{}, {"limit": 2}])
 @pytest.mark.parametrize(("returns", "is_suspect"), [(1, False), (2, True)])
 def test_a_reload_neither_makes_nor_hides_a_suspect(simulated, after, returns, is_suspect):
-    """Any number of returns by choice counts as one at most: see ``tests/brokers/rabbitmq/test_returns.py``."""
+    """Any number of returns by choice counts as one at most: see ``tests/brokers/rabbitmq/test_notes.py``."""
     release(changing={})
     worker = start_worker(simulated)
     release(changing=after)

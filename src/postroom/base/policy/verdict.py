@@ -210,7 +210,7 @@ def after_failure(message: Message, failure: FailedAttempt, options: RetryOption
         # The delay is not cut at the end of ``retry_for``, because a service may have asked for it.
         if plan.retry_for is not None:
             headers[h.RETRY_DUE] = moment.now + failure.after
-        return _retry(message, headers, failure.after, options, moment)
+        return _retry(message, headers, failure.after, options)
     return _retry_with_backoff(message, headers, plan, options, moment)
 
 
@@ -230,7 +230,7 @@ def _retry_with_backoff(
         due = max(moment.now, min(moment.now + delay, period_end))
         headers[h.RETRY_DUE] = due
         delay = due - moment.now
-    return _retry(message, headers, delay, options, moment)
+    return _retry(message, headers, delay, options)
 
 
 def _after_uncounted_retry(
@@ -245,7 +245,7 @@ def _after_uncounted_retry(
         headers[h.LAST_ERROR] = failure.error
     if failure.outage_seconds is not None:
         headers.setdefault(h.FIRST_FAILED, moment.now)
-    return _retry(message, _remove_obsolete(headers), failure.after, options, moment)
+    return _retry(message, _remove_obsolete(headers), failure.after, options)
 
 
 def newer_code_reason(headers: Headers, known_version: int | None) -> str:
@@ -275,13 +275,12 @@ def _wait_for_newer_code(message: Message, error: str, options: RetryOptions, mo
     return RescheduleVerdict(headers, newer_code_delay(waited_seconds, moment.chance))
 
 
-def _retry(message: Message, headers: Headers, delay: float, options: RetryOptions, moment: Moment) -> Verdict:
+def _retry(message: Message, headers: Headers, delay: float, options: RetryOptions) -> Verdict:
     """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event that its
-    consumer holds meanwhile is marked as ``HELD``, and keeps its generation."""
+    consumer holds meanwhile keeps its generation."""
     if not options.in_place or options.in_lines:
         return RescheduleVerdict(headers, delay)
-    held_headers = {h.HELD: moment.now, **headers}
-    return RescheduleVerdict(_keep_generation(message, held_headers), delay)
+    return RescheduleVerdict(_keep_generation(message, headers), delay)
 
 
 def _remove_obsolete(headers: Headers) -> Headers:

@@ -81,8 +81,6 @@ SUSPECT: Final = "postroom-suspect"
 """Makes the event run in isolation. A number means that it has started, and may have crashed."""
 STARTED: Final = "postroom-started"
 """True if this copy of the event was about to start. A copy that replaces it lacks the header."""
-HELD: Final = "postroom-held"
-"""The time at which the event's retries in place began."""
 NOT_BEFORE: Final = "postroom-not-before"
 """The due time of an event that waits for it in its line."""
 NEWER_SINCE: Final = "postroom-newer-since"
@@ -151,7 +149,6 @@ _FAILURE_HEADERS: Final = (
     FIRST_FAILED,
     RETRY_DUE,
     SUSPECT,
-    HELD,
     NOT_BEFORE,
     NEWER_SINCE,
     LAST_ERROR,

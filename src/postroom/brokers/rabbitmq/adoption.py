@@ -9,8 +9,8 @@ as always. Four things need care:
   the other program's declarations: see ``topology.declare_queue``.
 - A classic queue says that an event is redelivered, but not how often, so an event that kills its consumer would
   loop for ever. Therefore a consumer replaces a redelivered event by a copy with the header ``messages.RETURNED``,
-  which counts as one return. If the copy is redelivered too, that makes two, and the event becomes a suspect.
-  Suspects need no count: see ``suspects``.
+  which counts as one return. If the copy is redelivered too, that makes two. Suspects need no count: see
+  ``notes``.
 - RabbitMQ 4 may delete an event of a quorum queue that is returned more than 20 times. Therefore a consumer
   replaces an event by such a copy once ``MAX_RETURNS`` returns have been counted.
 """

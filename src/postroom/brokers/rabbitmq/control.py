@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from postroom.base.wire.reserved_names import records_starts
 from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
-from . import absences, dead_letters, delays, notices, readers, returns, starts, suspects, topology
+from . import absences, dead_letters, delays, note_stream, notices, readers, topology
 from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, visit
 from .cancelled_events import CancelledEvents
@@ -42,13 +41,12 @@ async def declare(connection: AMQPConnection, queue: str, keys: bool, declared: 
         await topology.declare_control(connection)
         await delays.declare_ladder(connection)
         await topology.declare_probes(connection)
-        await suspects.declare(connection)
-        await declare_all(connection, [returns.STREAM])
         await absences.announce(connection, map(delays.rung, range(delays.RUNGS)))
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)
-    if records_starts(queue):
-        await declare_all(connection, [starts.declaration(queue)])
+    if note_stream.stream_of(queue) not in declared:
+        await declare_all(connection, [note_stream.declaration(queue)])
+        declared.add(note_stream.stream_of(queue))
     if keys:
         await topology.declare_shards(connection, queue)
         await absences.announce(connection, [topology.members(queue)])

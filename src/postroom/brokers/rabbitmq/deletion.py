@@ -5,7 +5,9 @@ which RabbitMQ would drop without them."""
 
 from contextlib import suppress
 
-from . import starts, topology
+from postroom.base.wire.reserved_names import records_starts
+
+from . import note_stream, topology
 from .amqp.connection import AMQPConnection, NotPermitted
 from .declaring import flush
 
@@ -42,9 +44,11 @@ async def delete_queue(connection: AMQPConnection, queue: str) -> bool:
     for name in names:
         if await connection.counts(name) not in (None, (0, 0)):
             return False
+    if records_starts(queue):
+        names.insert(0, note_stream.stream_of(queue))
     async with await connection.channel() as channel:
         await channel.call("exchange_delete", exchange=topology.marker(queue))
-        for name in (starts.stream_of(queue), *names):
+        for name in names:
             await channel.call("queue_delete", queue=name)
             connection.on_progress()
         await flush(channel)

@@ -15,13 +15,14 @@ from typing import Final
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, SettingsError
 
-from . import delays, topology
+from . import delays, deletion, topology
 from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, QueueBrowser
 from .connecting import ConnectionFactory, log
 from .declaring import probably_exists, queue
 from .rotation import CarefulReader
 
+FORMER_NOTES: Final = ("postroom.suspects", "postroom.returns")  # of release 0.10; they hold no events
 MAX_INTERVAL: Final = 86_400.0
 """The most seconds between two renewals by one consumer. The time is random, so that consumers take turns, and so
 that those which never run for a whole day renew too."""
@@ -45,7 +46,8 @@ async def keep_renewing(
 
 
 async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Collection[str]) -> None:
-    """Renews each queue that exists and that this account may read. Raises BrokerError."""
+    """Renews each queue that exists and that this account may read, and deletes the ``FORMER_NOTES``. Raises
+    BrokerError."""
     for level in range(delays.RUNGS):
         with _logging_failure(connection, delays.rung(level)):
             await _renew_rung(connection, delays.rung(level))
@@ -54,6 +56,10 @@ async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Coll
     for name, exchange in exchanges.items():
         with _logging_failure(connection, name):
             await _renew_carefully(connection, reader, name, exchange)
+    for name in FORMER_NOTES:  # A worker that still uses them creates them again.
+        with suppress(NotPermitted):
+            if await connection.counts(name) is not None:
+                await deletion.delete_stream(connection, name)
 
 
 @contextmanager

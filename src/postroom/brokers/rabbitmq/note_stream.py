@@ -1,14 +1,22 @@
-"""A stream in which consumers leave short notes about events for each other, because RabbitMQ cannot change the
-headers of a delivered event."""
+"""A stream in which consumers leave notes about events for each other: see ``notes``.
+
+An entry with the id ``NOTES`` is a JSON object with a ``Note`` for each of some events. One with the id ``STARTS``
+lists the digests of events that are about to start. That form is shorter, because some queues record every start.
+"""
 
 import asyncio
 import hashlib
+import json
 import time
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgspec
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.message import Header, Message, new_id
+from postroom.base.wire.reserved_names import records_starts
 from postroom.errors import BrokerError
 
 from . import topology
@@ -20,6 +28,11 @@ from .declaring import Declaration, declare_in_turn
 from .declaring import queue as declared
 from .streams import PREFETCH, entries, has_replica
 
+SHARED_STREAM: Final = "postroom.notes"
+SHARED_BYTES: Final = 4 << 20
+STARTS_BYTES: Final = 16 << 20  # room for some 100,000 entries
+NOTES: Final = "headers"
+STARTS: Final = "note"
 ALARM_INTERVAL: Final = 0.5  # seconds between checks whether an alarm holds up a note
 CACHE_SECONDS: Final = 10.0  # for which the notes stay in memory after the latest read
 
@@ -28,8 +41,41 @@ class AlarmError(BrokerError):
     """RabbitMQ accepts no publishes for now."""
 
 
-def declaration(name: str, max_bytes: int) -> Declaration:
-    """Returns the declaration of a stream of notes. RabbitMQ deletes the oldest ones beyond ``max_bytes``."""
+class Note(NamedTuple):
+    """The ``returns`` of an event's next delivery, and the ``changes`` of its headers. None removes a header."""
+
+    returns: int
+    changes: dict[str, Header | None]
+
+
+class StreamContents:
+    """What has been read of a stream, up to ``offset``. ``notes`` has the latest note of each event."""
+
+    def __init__(self) -> None:
+        self.offset: int | None = None
+        self.notes: dict[str, Note] = {}
+        self._starts = bytearray()
+
+    def add(self, offset: int, entry: Message) -> None:
+        self.offset = offset
+        if entry.id == STARTS:
+            self._starts += entry.body
+        elif entry.id == NOTES:
+            with suppress(ValueError, msgspec.ValidationError):  # Other programs may publish anything.
+                self.notes |= msgspec.convert(json.loads(entry.body), dict[str, Note])
+
+    def has_started(self, message: Message) -> bool:
+        return digest(message) in self._starts
+
+
+def stream_of(queue: str) -> str:
+    return f"postroom.starts.{queue}" if records_starts(queue) else SHARED_STREAM
+
+
+def declaration(queue: str) -> Declaration:
+    """Returns the declaration of the stream with this queue's notes. RabbitMQ deletes the oldest when it is full."""
+    name = stream_of(queue)
+    max_bytes = SHARED_BYTES if name == SHARED_STREAM else STARTS_BYTES
     arguments = {
         "x-queue-type": "stream",
         "x-max-length-bytes": max_bytes,
@@ -56,17 +102,22 @@ class NoteStream:
         self._confirms: ConfirmChannel | None = None
         self._opening = asyncio.Lock()
         self._reading = asyncio.Lock()
-        self._notes = bytearray()  # those up to ``_offset``
-        self._offset: int | None = None
+        self._contents = StreamContents()
         self._read_at = 0.0
         self._expiry: asyncio.TimerHandle | None = None
 
-    async def write(self, note: bytes) -> None:
-        """Appends a note, and waits until RabbitMQ has confirmed it. Raises BrokerError, such as AlarmError."""
+    async def write_notes(self, notes: Mapping[str, Note]) -> None:
+        await self._write(NOTES, json.dumps(notes, separators=(",", ":")).encode())
+
+    async def write_starts(self, messages: Iterable[Message]) -> None:
+        await self._write(STARTS, b"".join(map(digest, messages)))
+
+    async def _write(self, entry_id: str, body: bytes) -> None:
+        """Appends an entry, and waits until RabbitMQ has confirmed it. Raises BrokerError, such as AlarmError."""
         connection = await self._connection()
         if connection.blocked:
             raise AlarmError("RabbitMQ has a memory or disk alarm")
-        sending = asyncio.ensure_future(self._send(connection, Message("note", note, {}, time.time())))
+        sending = asyncio.ensure_future(self._send(connection, Message(entry_id, body, {}, time.time())))
         try:
             while True:
                 done, _ = await asyncio.wait([sending], timeout=ALARM_INTERVAL)
@@ -89,8 +140,8 @@ class NoteStream:
                 confirms = self._confirms = await ConfirmChannel.on(connection)
         await confirms.republish(note, {}, topology.EXCHANGE, self._stream.name)
 
-    async def read(self) -> bytearray:
-        """Returns all notes that were confirmed before this call, one after the other. Raises BrokerError."""
+    async def read(self) -> StreamContents:
+        """Returns all notes that were confirmed before this call. Raises BrokerError."""
         asked_at = time.monotonic()
         async with self._reading:
             if self._expiry is not None:
@@ -100,27 +151,26 @@ class NoteStream:
                     await self._catch_up()
             finally:
                 self._expiry = asyncio.get_running_loop().call_later(CACHE_SECONDS, self._forget)
-            return self._notes
+            return self._contents
 
     async def _catch_up(self) -> None:
         """Adds the stream's new notes to the cache, up to an end marker that it publishes first, because a stream
         does not tell a reader where it ends. Raises BrokerError."""
         name = self._stream.name
         began_at = time.monotonic()
-        end_marker = new_id().encode()
-        await self.write(end_marker)
+        end_marker = new_id()
+        await self._write(end_marker, b"null")
         async with await self._connect("notes", has_replica(name)) as connection:
-            start = "first" if self._offset is None else self._offset + 1
+            start = "first" if self._contents.offset is None else self._contents.offset + 1
             browser = await QueueBrowser.on(connection, name, PREFETCH, start)
             while page := await browser.page(timeout=STALL_TIMEOUT):
-                notes = entries(browser, page)
-                self._notes += b"".join(note.message.body for note in notes)
-                self._offset = notes[-1].offset
-                if any(note.message.body == end_marker for note in notes):
+                page_entries = entries(browser, page)
+                for entry in page_entries:
+                    self._contents.add(entry.offset, entry.message)
+                if any(entry.message.id == end_marker for entry in page_entries):
                     self._read_at = began_at
                     return
         raise BrokerError(f"RabbitMQ does not hand out the stream {name!r}: it may have no leader")
 
     def _forget(self) -> None:
-        self._notes = bytearray()
-        self._offset = None
+        self._contents = StreamContents()

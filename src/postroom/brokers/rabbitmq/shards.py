@@ -12,9 +12,8 @@ A session keeps a shard until its running events have ended, unless the queue ha
 released after a second. RabbitMQ still counts a cancelled consumer that holds events, so the session offers the
 shard to the others with a notice.
 
-An ordered event that kills its whole consumer runs in isolation from its third redelivery on, and only a policy's
-``delivery-limit`` makes it a dead letter. Where accounts that may not create a queue cannot declare it passively
-either (RabbitMQ 4.2.6 and 4.3.0), one session may get all shards.
+Where accounts that may not create a queue cannot declare it passively either (RabbitMQ 4.2.6 and 4.3.0), one session
+may get all shards.
 """
 
 import asyncio

@@ -8,17 +8,19 @@ from typing import Any, Final, Protocol
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reserved_names import records_starts
 from postroom.brokers.session import Delivery, Listener
 from postroom.errors import BrokerError, SettingsError
 
-from . import adoption, delays, due_times, messages, returns, topology
+from . import adoption, delays, due_times, messages, topology
 from .ack_timeout import CONSUMER_TIMEOUT
 from .acks import Acks, AckSender
 from .amqp import frames
 from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeout
 from .amqp.frames import Delivered
 from .connecting import backoffs
-from .returns import ReturnNotes
+from .notes import Notes
 from .window import Window, Windows
 
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
@@ -31,12 +33,13 @@ HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds reset
 
 class Tag(Struct, eq=False):
     """A delivery tag, with the channel on which it is valid. ``returns`` is RabbitMQ's count, which includes the
-    harmless ones."""
+    harmless ones. ``headers`` are those that RabbitMQ has, without any note."""
 
     subscription: "RabbitMQSubscription"
     channel: Channel
     number: int
     returns: int
+    headers: Headers
 
 
 class SubscriptionOwner(Protocol):
@@ -44,7 +47,7 @@ class SubscriptionOwner(Protocol):
 
     name: str
     listener: Listener
-    return_notes: ReturnNotes
+    notes: Notes
 
     def withhold(self, work: Coroutine[Any, Any, None]) -> None: ...
     def arrived(self, deliveries: list[Delivery]) -> None: ...
@@ -130,7 +133,8 @@ class RabbitMQSubscription:
         self._is_replacing_consumers = False
         self._acks = Acks()
         self._ack_sender.reset(self._acks)
-        self._unexamined: list[Delivery] = []  # these wait for ``ReturnNotes``, or behind an event that does
+        self._unexamined: list[Delivery] = []  # these wait for their notes, or behind an event that does
+        self._is_closing = False
         self._returning: list[Delivery] = []  # ``align`` requeues these
 
     def lose(self) -> Channel | None:
@@ -370,12 +374,13 @@ class RabbitMQSubscription:
             return
         self._acks.delivered([raw_message[0] for raw_message in delivered])
         deliveries = []
-        has_doubts = False
+        has_returns = False
         for tag, properties, body, key, redelivered, consumer in delivered:
             self.windows.receive(tag, consumer)
             decoded = messages.decode(properties, body)
             message, count = decoded.message, decoded.returns
-            delivery = Delivery(self.events_of, message, count, Tag(self, channel, tag, count), named=decoded.named)
+            own_tag = Tag(self, channel, tag, count, message.headers)
+            delivery = Delivery(self.events_of, message, count, own_tag, named=decoded.named)
             # A delayed event's routing key begins with a digit and a dot for each delay queue.
             if len(key) > 2 * delays.RUNGS and (due := due_times.if_early(key, properties, message)):
                 self._session.wait_again(delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties))
@@ -384,14 +389,12 @@ class RabbitMQSubscription:
                 is_replaced = self._count_redelivery(delivery, properties)
                 if is_replaced:
                     continue
-                has_doubts = has_doubts or returns.is_doubtful(delivery)
+            if delivery.returns:
+                has_returns = True
             deliveries.append(delivery)
         self._room_changed()
-        if self._unexamined:
-            self._unexamined += deliveries
-        elif has_doubts:
-            self._unexamined = deliveries
-            self._session.withhold(self._examine(deliveries))
+        if has_returns or self._unexamined:
+            self._await_notes(deliveries)
         elif deliveries:
             self._pass_on(deliveries)
 
@@ -406,13 +409,28 @@ class RabbitMQSubscription:
             self._session.count_return(delivery)
         return needs_copy
 
+    def _await_notes(self, deliveries: list[Delivery]) -> None:
+        """Has ``_examine`` pass the deliveries on. If the queue records starts, new events do not wait for the
+        others, whose notes may be unavailable throughout an alarm."""
+        if records_starts(self.events_of):
+            if new_deliveries := [delivery for delivery in deliveries if not delivery.returns]:
+                self._pass_on(new_deliveries)
+            deliveries = [delivery for delivery in deliveries if delivery.returns]
+        if self._unexamined:
+            self._unexamined += deliveries
+        else:
+            self._unexamined = deliveries
+            self._session.withhold(self._examine(deliveries))
+
     async def _examine(self, unexamined: list[Delivery]) -> None:
-        """Passes the deliveries on in their order, each when its returns are explained. The list grows meanwhile."""
+        """Passes the deliveries on in order, the redelivered ones with their notes. The list grows meanwhile."""
+        notes = self._session.notes
         while unexamined and unexamined is self._unexamined:
             deliveries = unexamined.copy()
-            doubtful_deliveries = list(filter(returns.is_doubtful, deliveries))
-            if doubtful_deliveries:
-                await self._session.return_notes.note_held(doubtful_deliveries)
+            redeliveries = [delivery for delivery in deliveries if delivery.returns]
+            is_restored = bool(redeliveries) and await notes.restore(redeliveries)
+            if is_restored and self.should_consume and not self._is_closing:
+                await notes.hold(redeliveries)
             del unexamined[: len(deliveries)]
             if unexamined is self._unexamined:  # Otherwise the channel was lost.
                 self._pass_on(deliveries)
@@ -472,7 +490,7 @@ class RabbitMQSubscription:
         # Events that arrived after unsubscribing may have been given back before those that the listener had.
         deliveries = sorted(self._returning, key=lambda delivery: delivery.tag.number)
         self._returning = []
-        await self._session.return_notes.note_returned(deliveries)
+        await self._session.notes.release(deliveries)
         while self.windows.demand.prefetch is None and len(deliveries) > REQUEUE_BATCH_SIZE:
             self._requeue_now(deliveries[:REQUEUE_BATCH_SIZE])
             del deliveries[:REQUEUE_BATCH_SIZE]
@@ -506,10 +524,11 @@ class RabbitMQSubscription:
         if channel is None or not channel.open:
             return
         self._ack_sender.write(channel, float("inf"))
-        notes = self._session.return_notes
+        self._is_closing = True
+        notes = self._session.notes
         try:
             await self._leave(channel)
-            await notes.note_returned([delivery for delivery in notes.held if delivery.tag.channel is channel])
+            await notes.release([delivery for delivery in notes.held if delivery.tag.channel is channel])
             self._clear()
             await channel.close()
         except BrokerError:

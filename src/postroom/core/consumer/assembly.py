@@ -94,7 +94,6 @@ def assemble(
         settlement,
         in_flight,
         queues,
-        admit=cycle.admit,
         update_prefetch=subscriptions.update_prefetch,
         is_connected=lambda: listener.is_connected,
     )

@@ -41,7 +41,7 @@ class Recovery(ABC):
         return False
 
     def examine(self, events: list[InFlightEvent]) -> None:
-        """Finds out in the background whether these events have started elsewhere, and admits those that have not."""
+        """Takes over these events, which may have started in another consumer."""
 
     @abstractmethod
     def divert(self, event: InFlightEvent) -> bool:

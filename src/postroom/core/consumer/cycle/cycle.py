@@ -111,7 +111,8 @@ class Cycle:
         if h.NOT_BEFORE in delivery.message.headers:
             delay = self._remaining_delay(event, queue)
             if delay:
-                self._settlement.postpone(event, delay)
+                if not queue.gate.delay_here(event, delay):
+                    self._settlement.postpone(event, delay)
                 return
         if queue.recovery.divert(event):
             return
@@ -137,8 +138,9 @@ class Cycle:
         self._queues_to_feed[queue.name] = queue
 
     def _remaining_delay(self, event: InFlightEvent, queue: QueueState) -> float:
-        """Returns the rest of an event's delay, if it was to wait in a line that a deploy has removed."""
-        if queue.gate.retries_in_broker(event) or queue.gate.keeps_place(event):
+        """Returns the rest of an event's delay, if it has waited in another consumer, or in a line that a deploy has
+        removed."""
+        if queue.gate.retries_in_broker(event):
             return 0.0
         due_at = h.moment(event.delivery.message.headers, h.NOT_BEFORE) or 0.0
         return max(0.0, due_at - self._settlement.moment().now)

@@ -415,12 +415,25 @@ class Settlement:
             self.tasks.start(self._record_ending(event, verdict))
         elif isinstance(verdict, AckVerdict):
             self._acknowledge([event])
-        elif isinstance(verdict, RescheduleVerdict) and self._get_gate(event).retry_here(event, verdict):
-            # Store the attempts for the next consumer, if the broker can.
-            headers = {name: value for name, value in verdict.headers.items() if name != h.HELD}
-            self.tasks.start(self._session.note(event.delivery, headers))
+        elif isinstance(verdict, RescheduleVerdict) and self._waits_here(event):
+            self._retry_here(event, verdict)
         else:
             self.tasks.start(self._replace(event, verdict))
+
+    def _waits_here(self, event: InFlightEvent) -> bool:
+        """Returns whether the event keeps its place only if this consumer holds it until its retry."""
+        gate = self._get_gate(event)
+        return gate.keeps_place(event) and not gate.retries_in_broker(event)
+
+    def _retry_here(self, event: InFlightEvent, verdict: RescheduleVerdict) -> None:
+        """Holds the event until its retry, and notes its counts and its time for the next consumer."""
+        delivery = event.delivery
+        headers = verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}
+        delivery.message = structs.replace(delivery.message, headers=headers)
+        delivery.returns = 0  # as for a copy
+        event.state = InFlightState.WAITING
+        self._get_gate(event).delay_here(event, verdict.delay)
+        self.tasks.start(self._session.note(delivery, headers))
 
     async def _record_ending(self, event: InFlightEvent, verdict: BuryVerdict) -> None:
         """Has the event's ending recorded, and then buries or discards it. Meanwhile the event has no verdict, which
@@ -524,8 +537,8 @@ class Settlement:
     # Background tasks
 
     async def note_alone(self, event: InFlightEvent) -> None:
-        """Records at the broker, if it supports that, that a suspect is about to run in isolation. Only then can the
-        suspect be blamed if this consumer dies."""
+        """Records at the broker that a suspect is about to run in isolation. Only then can the suspect be blamed if
+        this consumer dies."""
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
@@ -576,6 +589,6 @@ class Settlement:
             max_crashes=declaration.max_crashes,
             in_place=gate.keeps_place(event),
             handles_last_crash=declaration.policy.handles_last_crash,
-            in_lines=gate.stores_retries,
+            in_lines=gate.retries_in_broker(event),
             until_next_run=until_next_run(event.delivery.message.headers, self.moment().now),
         )

@@ -6,7 +6,6 @@ from typing import Final, Protocol
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport
-from postroom.base.policy.verdict import RescheduleVerdict
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.capacity import Capacity
 from postroom.core.consumer.state.in_flight import InFlightEvent
@@ -54,9 +53,6 @@ class Gate:
     """Whether each start delays later ones."""
     owns_keys = False
     """Whether no other consumer can run the events of a key while this one holds any of them."""
-    stores_retries = False
-    """Whether the broker stores the retry of an event that keeps its place, so that this consumer need not hold
-    it."""
     returns_in_place = False
     """Whether an event that is returned to the broker regains its position there."""
     needs_exact_prefetch = False
@@ -133,12 +129,8 @@ class Gate:
         """Returns whether the broker keeps the event first among those of its key while it awaits a retry."""
         return False
 
-    def retry_here(self, event: InFlightEvent, verdict: RescheduleVerdict) -> bool:
-        """Holds the event in this consumer until its retry, if only that keeps its place. Returns whether it does."""
-        return False
-
     def delay_here(self, event: InFlightEvent, seconds: float) -> bool:
-        """Gives an unstarted event another turn in ``seconds``, if it keeps its place. Returns whether it does."""
+        """Gives an event another turn in ``seconds``, if it keeps its place. Returns whether it does."""
         return False
 
     def withdraw_followers(self, event: InFlightEvent) -> list[InFlightEvent]:

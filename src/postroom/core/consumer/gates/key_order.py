@@ -5,8 +5,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Headers, Message
-from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
+from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.consumer.timers import Timers
 
 
@@ -64,15 +63,8 @@ class KeyOrder:
         else:  # It may have waited for a retry.
             self._timers.cancel(key)
 
-    def retry(self, event: InFlightEvent, headers: Headers, delay: float) -> None:
-        """Retries the event in ``delay`` seconds with these headers. Later events of its key keep waiting."""
-        message = event.delivery.message
-        event.delivery.message = Message(message.id, message.body, headers, message.published)
-        event.state = InFlightState.WAITING
-        self.delay(event, delay)
-
     def delay(self, event: InFlightEvent, seconds: float) -> None:
-        """Gives the first event of a line another turn in ``seconds``."""
+        """Gives the first event of a line another turn in ``seconds``. Later events of its key keep waiting."""
         key = h.key(event.delivery.message.headers)
         assert key is not None
 

@@ -9,11 +9,10 @@ from typing import Final
 from postroom.base.policy import prefetch
 from postroom.base.policy.key_rules import TENANT, UNIQUE, Throttle
 from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport, most_frequent_key
-from postroom.base.policy.verdict import RescheduleVerdict
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.session import KeyDemand
-from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
+from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .gate import FindExecutorEvents, Gate, GatedQueue
@@ -125,13 +124,6 @@ class KeyedGate(Gate):
     def keeps_place(self, event: InFlightEvent) -> bool:
         return self._find_order(event) is not None
 
-    def retry_here(self, event: InFlightEvent, verdict: RescheduleVerdict) -> bool:
-        order = self._find_order(event)
-        if order is None or self.retries_in_broker(event):
-            return False
-        order.retry(event, verdict.headers, verdict.delay)
-        return True
-
     def delay_here(self, event: InFlightEvent, seconds: float) -> bool:
         order = self._find_order(event)
         if order is None:
@@ -168,16 +160,8 @@ class KeyedGate(Gate):
             self._order.remove(event)
 
     def clear(self) -> None:
-        """Forgets all events. One that awaits a retry keeps its headers for the redelivery, and so its attempts and
-        its wait."""
-        if self._order is None:
-            return
-        for event in self._order.retrying:
-            headers = event.delivery.message.headers
-            if h.HELD in headers or h.NEWER_SINCE in headers:
-                event.state = InFlightState.SETTLED
-                event.verdict = RescheduleVerdict(headers, 0.0)
-        self._order.clear()
+        if self._order is not None:
+            self._order.clear()
 
     # Prefetch
 
@@ -238,7 +222,6 @@ class BrokerLines(KeyedGate):
     wait for their turn.
     """
 
-    stores_retries = True
     returns_in_place = True
 
     def change(self, declaration: QueueDeclaration) -> None:

@@ -22,7 +22,7 @@ from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import NotSent, Recovery
-from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
+from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed, Work
 
 from .orphans import OrphanReporter, Orphans
@@ -38,7 +38,6 @@ class RecoveryServices(Struct, frozen=True):
 
     Attributes:
         has_peers: Whether the broker can have other consumers.
-        admit: A function that admits an event which has not started elsewhere.
         update_prefetch: A function that updates a queue's prefetch at the broker.
     """
 
@@ -48,7 +47,6 @@ class RecoveryServices(Struct, frozen=True):
     reporter: OrphanReporter
     rates: TaskRates
     has_peers: bool
-    admit: Callable[[InFlightEvent], None]
     update_prefetch: Callable[[QueueState], None]
 
 
@@ -67,24 +65,16 @@ class AtMostOnce(Recovery):
     # Arrivals
 
     def is_in_doubt(self, event: InFlightEvent) -> bool:
-        return event.delivery.returns > 0 or h.STARTED in event.delivery.message.headers
+        return h.STARTED in event.delivery.message.headers
 
     def examine(self, events: list[InFlightEvent]) -> None:
-        self._settlement.tasks.start(self._examine(events))
-
-    async def _examine(self, events: list[InFlightEvent]) -> None:
-        """Passes the events whose start the broker has recorded to ``Orphans``, and admits the others. Returns them
-        all to the broker if the queue is unsubscribed."""
+        """Passes events whose start the broker has recorded to ``Orphans``. Returns them to the broker if the queue
+        is unsubscribed."""
         services = self._services
-        started_deliveries = set(await services.session.started([event.delivery for event in events]))
         orphans = []
         for event in events:
-            if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
-                continue  # The event was lost or cancelled meanwhile.
             if not self._queue.is_subscribed:
                 self._settlement.give_back([event])
-            elif event.delivery not in started_deliveries:
-                services.admit(event)
             elif services.has_peers:
                 orphans.append(event)
             else:

@@ -7,7 +7,7 @@ from postroom.brokers.session import Session
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import Recovery
-from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents
+from postroom.core.consumer.state.in_flight import InFlightEvents
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .at_most_once import AtMostOnce, RecoveryServices
@@ -17,8 +17,7 @@ from .task_rates import TaskRates
 
 
 class Recoveries:
-    """Creates the recoveries of one consumer's queues. ``RecoveryServices`` describes ``admit`` and
-    ``update_prefetch``."""
+    """Creates the recoveries of one consumer's queues. ``RecoveryServices`` describes ``update_prefetch``."""
 
     def __init__(
         self,
@@ -28,7 +27,6 @@ class Recoveries:
         in_flight: InFlightEvents,
         queues: Mapping[str, QueueState],
         *,
-        admit: Callable[[InFlightEvent], None],
         update_prefetch: Callable[[QueueState], None],
         is_connected: Callable[[], bool],
     ) -> None:
@@ -40,7 +38,6 @@ class Recoveries:
             reporter=OrphanReporter(broker, in_flight, queues, is_connected),
             rates=TaskRates(),
             has_peers=broker.other_processes,
-            admit=admit,
             update_prefetch=update_prefetch,
         )
 

@@ -53,10 +53,8 @@ class Isolation(Recovery):
             return False
         elif not queue.gate.keeps_place(event):  # A marked copy would lose the position of an ordered event.
             self._settlement.mark_suspect(event)
-        elif queue.gate.stores_retries or h.HELD not in headers:
+        else:
             queue.run_alone(event)
-        else:  # The event was held for a retry, which explains its redeliveries.
-            return False
         return True
 
     def events_ahead(self, slots: int) -> int:

@@ -1,11 +1,15 @@
-"""RabbitMQ counts every return of an event, but only those after a crash are evidence of one."""
+"""Notes keep what RabbitMQ cannot: a held event's new headers, and which of its returns followed a crash."""
 
+import hashlib
 import time
 from contextlib import closing
 
+import pika
 import pytest
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.connect import connect
 from testbed.scene import until
 from tests.brokers.conformance.consumer import Consumer
@@ -29,6 +33,36 @@ def test_restarts_and_looks_count_as_one_return_and_keep_the_order(broker):
             deliveries = consumer.take(queue, 5)
             assert ids(deliveries) == [event.id for event in events]
             assert [delivery.returns for delivery in deliveries] == [1] * 5
+
+
+@pytest.mark.rabbitmq
+def test_a_note_has_no_text_of_an_error(broker):
+    queue = new_queue()
+    broker.publish(queue, messages(1), 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        (delivery,) = consumer.take(queue, 1)
+        assert consumer.note(delivery, {h.LAST_ERROR: "ValueError: ada@example.com", h.TRACEBACK: "ada@example.com"})
+    with closing(Consumer(broker)) as consumer:
+        assert consumer.take(queue, 1)[0].message.headers == {h.LAST_ERROR: "ValueError"}
+
+
+@pytest.mark.rabbitmq
+def test_starts_keep_their_released_format(broker, rabbit_node):
+    queue, sent = CELERY_PREFIX + new_queue(), [Message(name, b"{}", {}, 1.5) for name in "abc"]
+    stream = f"postroom.starts.{queue}"
+    digests = [hashlib.blake2b(f"{name} 0 1.5".encode(), digest_size=8).digest() for name in "abc"]
+    broker.publish(queue, sent, 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        assert consumer.note_starts(consumer.take(queue, 3)[:1])
+    with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
+        channel = connection.channel()
+        channel.basic_qos(prefetch_count=1)
+        _, _, body = next(channel.consume(stream, arguments={"x-stream-offset": "first"}, inactivity_timeout=30))
+        channel.confirm_delivery()
+        channel.basic_publish("postroom", stream, digests[1], pika.BasicProperties(message_id="note"))
+    assert body == digests[0]
+    with closing(Consumer(broker)) as consumer:
+        assert [h.STARTED in delivery.message.headers for delivery in consumer.take(queue, 3)] == [True, True, False]
 
 
 @pytest.mark.rabbitmq

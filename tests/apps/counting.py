@@ -1,0 +1,13 @@
+"""One job on the queue ``QUEUE``, with the options in the JSON object ``OPTIONS``."""
+
+import json
+import os
+
+from postroom import job
+
+from .acts import act
+
+
+@job(os.environ["QUEUE"], **json.loads(os.environ["OPTIONS"]))
+def run(do: str = "ok", n: str = "", key: str = "a") -> None:
+    act({"do": do, "n": n})
