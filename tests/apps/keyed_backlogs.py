@@ -22,6 +22,11 @@ def ordered(key: int) -> None:
     time.sleep(2)
 
 
+@job(order_by="key", concurrency=4)
+def only_ordered(key: int) -> None:
+    ordered(key)
+
+
 @job(unique_by="key", debounce=600)
 def debounced(key: int) -> None: ...
 

@@ -5,10 +5,14 @@ import time
 
 import pytest
 
+from postroom.brokers.interface.administration import IncompletePurge
 from postroom.core.runtime.runtime import broker
+from postroom.operate.events.cancel import purge_queue
 from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.health.queue_summary import summarize_queue
+from tests.core.consumer.simulated import on_simulated_rabbitmq
 
 APP = "tests.apps.keyed_backlogs"
 
@@ -50,6 +54,22 @@ def test_the_time_to_clear_is_unknown_behind_a_retry(simulated):
     queues = listing(simulated, "ordered", [429] * 30).queues
     assert queues[0].time_to_clear is None
     assert DelayedCounter(broker()).count(queues) == {"ordered": DelayedCounts(retrying=1)}
+
+
+@on_simulated_rabbitmq
+def test_jobs_that_a_worker_holds_behind_a_retry_are_ready(simulated):
+    queues = listing(simulated, "only_ordered", [429] * 30)
+    summary = summarize_queue(queues.queues[0])
+    assert (summary.ready, summary.retrying, summary.prefetched, summary.time_to_clear) == (29, 1, 0, None)
+    assert queues.delayed == 1
+    with pytest.raises(IncompletePurge, match="workers hold 30 waiting jobs"):
+        purge_queue(broker(), "only_ordered")
+
+
+@on_simulated_rabbitmq
+def test_jobs_that_a_worker_holds_behind_a_running_one_count_in_the_time_to_clear(simulated):
+    (state,) = listing(simulated, "only_ordered", [7] * 100).queues
+    assert state.time_to_clear == pytest.approx(185, rel=0.1)
 
 
 def test_debounced_events_are_scheduled(simulated):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport
+from postroom.base.policy.report import HeldLines, KeyBacklog, KeyShare, LimitReport
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.capacity import Capacity
 from postroom.core.consumer.state.in_flight import InFlightEvent
@@ -198,6 +198,10 @@ class Gate:
     def report_limits(self, backlog: KeyBacklog | None) -> LimitReport | None:
         """Returns the state of the queue's limit and rate, if it has any."""
         return None
+
+    def report_lines(self) -> HeldLines:
+        """Counts the events that wait here for their ordering key, unless the broker counts them as waiting."""
+        return HeldLines()
 
     def find_busiest_key(self, backlog: KeyBacklog | None) -> KeyShare | None:
         """Returns the key with the most waiting events."""

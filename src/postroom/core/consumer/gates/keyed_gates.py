@@ -8,7 +8,7 @@ from typing import Final
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.key_rules import TENANT, UNIQUE, Throttle
-from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport, most_frequent_key
+from postroom.base.policy.report import HeldLines, KeyBacklog, KeyShare, LimitReport, most_frequent_key
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.session import KeyDemand
@@ -341,6 +341,17 @@ class LocalKeys(KeyedGate):
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
             return queue.capacity.least_prefetch + prefetch.ahead_count(queue.timing.mean) + self.room_for_retries()
         return super().prefetch(undecided_count)
+
+    def report_lines(self) -> HeldLines:
+        if self._order is None:
+            return HeldLines()
+        lengths = self._order.count_by_key()
+        retrying_keys = [h.key(event.delivery.message.headers) or "" for event in self._order.retrying]
+        return HeldLines(
+            followers=lengths.total() - len(lengths),
+            retrying=len(retrying_keys),
+            behind_retries=sum(lengths[key] - 1 for key in retrying_keys),
+        )
 
 
 def _longest_interval(event: InFlightEvent) -> float:
