@@ -310,22 +310,89 @@ def test_an_offered_shard_delivers_to_one_of_several_consumers(broker, queue) ->
         assert sorted(map(ids, received)) == [[], [], ids(sent[1:])]
 
 
-@pytest.mark.slow
-def test_a_queue_with_a_limit_waits_for_the_events_of_a_stopping_consumer(broker, queue, monkeypatch) -> None:
+@pytest.fixture
+def quick_offers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postroom.brokers.rabbitmq.shards.OFFER_INTERVAL", 0.05)
-    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.TAKEOVER_DELAY", 0)
-    rules = KeyRules(Throttle(at_once=1, interval=0.1))
-    sent = limited_events(2)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.TAKEOVER_DELAY", 0.5)
+
+
+THREE_AT_A_TIME = KeyRules(Throttle(at_once=3))
+
+
+def assert_gets_nothing(consumer: Consumer, queue: str) -> None:
+    with pytest.raises(AssertionError, match="not 1 deliveries"):
+        consumer.next(queue, 1, timeout=3)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_offers")
+def test_a_successor_gets_the_part_of_a_limit_that_stopping_consumers_leave_free(broker, queue) -> None:
+    sent = limited_events(6)
     broker.publish(queue, sent, 0, 30)
-    with closing(Consumer(broker)) as stopping, closing(Consumer(broker)) as successor:
-        stopping.subscribe_keyed(queue, 10, rules)
+    with ExitStack() as stack:
+        first, second, last = [stack.enter_context(closing(Consumer(broker))) for _ in range(3)]
+        running = []
+        for consumer in (first, second):
+            consumer.subscribe_keyed(queue, 10, THREE_AT_A_TIME)
+            running += consumer.next(queue, 1)
+            consumer.unsubscribe(queue)
+        last.subscribe_keyed(queue, 10, THREE_AT_A_TIME)
+        running += last.next(queue, 1)
+        assert_gets_nothing(last, queue)
+        last.ack(running[2:])
+        running += last.next(queue, 1)
+        first.ack(running[:1])
+        running += last.next(queue, 1)
+        assert_gets_nothing(last, queue)
+        second.ack(running[1:2])
+        assert sorted(ids(running + last.next(queue, 1))) == sorted(ids(sent))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_offers")
+def test_a_standby_that_reads_no_offers_gets_no_event_beside_running_ones(broker, queue, foreign) -> None:
+    broker.publish(queue, limited_events(2), 0, 30)
+    received = []
+    with closing(Consumer(broker)) as stopping:
+        stopping.subscribe_keyed(queue, 10, THREE_AT_A_TIME)
         running = stopping.next(queue, 1)
-        successor.subscribe_keyed(queue, 10, rules)
+        foreign.basic_consume(topology.members(queue), lambda *_: None)
+        foreign.basic_consume(topology.target(queue, {LIMIT_KEY: ""}), lambda *message: received.append(message))
         stopping.unsubscribe(queue)
-        with pytest.raises(AssertionError, match="not 1 deliveries"):
-            successor.next(queue, 1, timeout=4)
+        foreign.connection.sleep(3)
+        assert received == []
         stopping.ack(running)
-        assert ids(successor.next(queue, 1)) == ids(sent[1:])
+        eventually(lambda: foreign.connection.sleep(0.05) or received)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_offers")
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_a_shard_with_a_running_event_never_looks_vacant(broker, queue, foreign, is_urgent) -> None:
+    """A worker that starts later takes a shard without consumers, and knows of no running events."""
+    shard = topology.target(queue, {LIMIT_KEY: "a"})
+    broker.publish(queue, [Message(new_id(), b"{}", {LIMIT_KEY: "a"}, time.time())], 0, 30)
+    with closing(Consumer(broker)) as stopping:
+        stopping.subscribe_keyed(queue, 10, THREE_AT_A_TIME)
+        ordinary = stopping.next(queue, 1)
+        if is_urgent:
+            broker.publish(queue, urgent_events(1), 0, 30)
+            stopping.next(queue, 1)
+            stopping.ack(ordinary)
+        stopping.unsubscribe(queue)
+        time.sleep(2)
+        assert foreign.queue_declare(shard, passive=True).method.consumer_count == 1
+
+
+@pytest.mark.slow
+def test_a_busy_consumer_takes_the_shards_that_nobody_else_takes(broker, queue, foreign, monkeypatch) -> None:
+    monkeypatch.setattr("postroom.brokers.rabbitmq.session.REBALANCE_INTERVAL", 0.2)
+    broker.declare(queue, keys=True)
+    foreign.basic_consume(topology.members(queue), lambda *_: None)
+    publish(broker, queue)
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe_ordered(queue, 10)
+        assert len(consumer.next(queue, len(KEYS))) == len(KEYS)
 
 
 def urgent_events(count: int) -> list[Message]:

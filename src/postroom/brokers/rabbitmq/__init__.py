@@ -6,6 +6,7 @@
 - Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
   A ``window`` keeps a subscription within its prefetch, and ``census`` counts the workers behind the consumers.
 - ``returns``, ``suspects`` and ``starts`` keep the notes from which a consumer learns what happened before a crash.
+- ``shards`` divides a queue's keys among the sessions, and ``offers`` hands them over while events still run.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
 - ``absences`` remembers which optional queues do not exist, so that RabbitMQ's log stays quiet.
 - ``adoption`` has what is different on a queue that another program has declared.

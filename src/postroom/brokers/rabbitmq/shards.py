@@ -8,9 +8,7 @@ which keeps the order, and the other gives the shard up.
 A shard's urgent events are in a second queue, whose active consumer may be the other session. So a session passes
 urgent events on only after a delivery from the shard itself has proved that it is the shard's active consumer.
 
-A session keeps a shard until its running events have ended, unless the queue has only a rate. Such a shard is
-released after a second. RabbitMQ still counts a cancelled consumer that holds events, so the session offers the
-shard to the others with a notice.
+A session keeps the shard of an ordered queue until its running events have ended. For other queues, see ``offers``.
 
 Where accounts that may not create a queue cannot declare it passively either (RabbitMQ 4.2.6 and 4.3.0), one session
 may get all shards.
@@ -24,6 +22,8 @@ from contextlib import suppress
 from typing import Final
 
 from postroom.base.policy.key_rules import KeyRules
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import new_id
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 
@@ -32,6 +32,7 @@ from .amqp.connection import AMQPConnection, Channel, NotPermitted
 from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
+from .offers import OFFER_INTERVAL, Offer, Predecessors
 from .subscription import RabbitMQSubscription, SubscriptionOwner, Tag, may_lack_leader
 
 SHARD_PREFETCH: Final = 256
@@ -40,8 +41,8 @@ SHARD_PREFETCH: Final = 256
 LEFTOVER_PREFETCH: Final = 8  # for each shard of a queue that has keys only in another release
 REBALANCE_INTERVAL: Final = 1.0  # seconds, on average
 DRAIN_INTERVAL: Final = 0.02  # seconds between checks whether a shard's running events have ended
-OFFER_INTERVAL: Final = 1.0  # seconds until a shard with running events is released, and between offers of it
-MAX_SHARDS_CHECKED: Final = 8  # shards whose consumers are counted in one rebalancing, unless more are wanted
+MAX_SHARDS_CHECKED: Final = 8  # shards whose consumers are counted in one search for a vacant shard
+MAX_VACANCIES: Final = 3  # rebalancings in a row that may find a vacant shard before a session exceeds its share
 TAKEOVER_DELAY: Final = 3.0
 """Seconds for which a session holds back a shard's events if another consumer had some of them in hand. That consumer
 may have lost its connection, and needs this time to stop them."""
@@ -71,6 +72,8 @@ class Shard(RabbitMQSubscription):
 
     def __init__(self, queue: str, events_of: str, session: SubscriptionOwner) -> None:
         self._kept: list[Delivery] = []  # events that the listener gave back, or never got
+        self._passed_on: dict[Tag, str] = {}  # the limit key of each event that the listener has got
+        self.predecessors = Predecessors()
         self._leaving = False
         self._waiting: list[Delivery] = []  # in hand, and not passed on yet
         self._deadline: asyncio.TimerHandle | None = None  # of that wait
@@ -131,6 +134,7 @@ class Shard(RabbitMQSubscription):
     def _clear(self) -> None:
         super()._clear()
         self._kept = []
+        self._passed_on = {}
         self.received = self._active = self._inherited = False
         self._probe = None
         self._end_wait()
@@ -165,7 +169,36 @@ class Shard(RabbitMQSubscription):
             self._deadline = loop.call_at(self._taken_over, self._pass_on, [])
         else:
             self._probe = None
-            super()._pass_on(deliveries)
+            super()._pass_on(self._admit(deliveries))
+
+    def _admit(self, deliveries: list[Delivery]) -> list[Delivery]:
+        """Returns the deliveries that the listener may get. It counts only its own events against the limit, so
+        those that would exceed the limit together with the predecessors' events wait here."""
+        throttle = self._session.throttle_of(self.events_of)
+        if throttle is None or not throttle.at_once:
+            return deliveries
+        elsewhere = self.predecessors.count_by_key()
+        running = elsewhere.copy()
+        if elsewhere or len(self._passed_on) > 2 * SHARD_PREFETCH:
+            self._passed_on = self._find_running()
+            running.update(self._passed_on.values())
+        admitted = []
+        for delivery in deliveries:
+            key = h.text(delivery.message.headers, h.LIMIT_KEY)
+            if key in elsewhere and running[key] >= throttle.at_once:
+                self._waiting.append(delivery)
+            else:
+                running[key] += 1
+                self._passed_on[delivery.tag] = key
+                admitted.append(delivery)
+        if self._waiting:
+            self._deadline = asyncio.get_running_loop().call_later(DRAIN_INTERVAL, self._pass_on, [])
+        return admitted
+
+    def _find_running(self) -> dict[Tag, str]:
+        """Returns the limit key of each event that the listener has neither settled nor given back."""
+        kept = {delivery.tag for delivery in self._kept}
+        return {tag: key for tag, key in self._passed_on.items() if self.holds(tag) and tag not in kept}
 
     def _note_inheritance(self, deliveries: list[Delivery]) -> None:
         """Notes whether another consumer had any of these events last."""
@@ -220,10 +253,10 @@ class Shard(RabbitMQSubscription):
         self._kept += self._end_wait()
         try:
             self._session.listener.on_recall(self.events_of, lambda delivery: delivery.tag.subscription is self)
-            if self._session.has_only_rate(self.events_of):
-                await self._offer_until_drained(channel)
-            else:
-                await self._drain(channel, math.inf)
+            handover = new_id()
+            while not await self._drain(channel, OFFER_INTERVAL):
+                if await self._may_release(channel, handover):
+                    await self._offer_until_drained(channel, handover)
             if channel is self._channel:
                 await self.close()
         finally:
@@ -239,20 +272,50 @@ class Shard(RabbitMQSubscription):
             await asyncio.sleep(DRAIN_INTERVAL)
         return True
 
-    async def _offer_until_drained(self, channel: Channel) -> None:
+    async def _may_release(self, channel: Channel, handover: str) -> bool:
+        """Returns whether no other session could exceed the limit if it got the shard now."""
+        throttle = self._session.throttle_of(self.events_of)
+        if throttle is None:
+            return False
+        if not throttle.at_once:
+            return True
+        if any(tag.number in self.windows.urgent.deliveries for tag in self._find_running()):
+            return False  # RabbitMQ would not count this session as a consumer of the shard itself.
+        with suppress(BrokerError):
+            _, sessions = await self._session.count(channel.connection, topology.members(self.events_of))
+            # Any session may be a standby, which gets the shard at once. So all must confirm that they know the
+            # running events, which release 0.10 never does. An account that may not count gets 0.
+            _, consumers = await self._session.count(channel.connection, self.queue)
+            return consumers > 0 and await self._offer(channel, handover, is_vacant=False, reader_count=sessions)
+        return False
+
+    async def _offer_until_drained(self, channel: Channel, handover: str) -> None:
         """Cancels the consumers and requeues the events that have not started. Until the running ones have ended, it
-        offers the shard whenever the count of consumers shows no successor."""
+        says which they are, and whether the count of consumers shows no successor."""
         fewest_consumers = math.inf
-        while not await self._drain(channel, OFFER_INTERVAL):
+        is_drained = False
+        while not is_drained:
             await super()._change(None)
+            self._passed_on = self._find_running()
             self._returning += self._kept
             self._kept = []
             await self._requeue()
             with suppress(BrokerError):  # The running events stay valid, and the next pass tries again.
                 _, consumers = await self._session.count(channel.connection, self.queue)
-                if consumers <= fewest_consumers:
-                    fewest_consumers = consumers
-                    self._session.offer(self.queue)
+                fewest_consumers = min(consumers, fewest_consumers)
+                await self._offer(channel, handover, is_vacant=consumers == fewest_consumers)
+            is_drained = await self._drain(channel, OFFER_INTERVAL)
+
+    async def _offer(self, channel: Channel, handover: str, *, is_vacant: bool, reader_count: int = 0) -> bool:
+        if channel is not self._channel:  # Its events are forgotten here, but they may still run.
+            return False
+        running = {**self.predecessors.running, handover: list(self._find_running().values())}
+        return await self._session.offer(Offer(self.queue, handover, running, is_vacant), reader_count)
+
+    async def check_predecessors(self, connection: AMQPConnection) -> None:
+        if self.predecessors.running:
+            _, consumers = await self._session.count(connection, self.queue)
+            self.predecessors.expire(consumers - 1, connection.loop.time(), TAKEOVER_DELAY)
 
 
 class ShardShare:
@@ -267,6 +330,9 @@ class ShardShare:
         self._prefetch = prefetch
         self._session = session
         self._membership: Channel | None = None
+        self._session_count = 0  # at the latest rebalancing
+        self._vacancies = 0  # rebalancings in a row that have found a vacant shard, although this session had enough
+        self._surplus = 0  # shards that it keeps beyond its share until the number of sessions changes
         self.unresponsive = False  # the members queue has not answered, so the session does not join
         self.gets_delayed = False  # the delay queues can route directly to the shards
         self.declared = asyncio.Event()  # set once the shards exist
@@ -302,7 +368,12 @@ class ShardShare:
         sessions = 1
         if not self.unresponsive:
             _, sessions = await self._session.count(connection, topology.members(self._main.queue))
-        share = math.ceil(len(self.shards) / max(1, sessions))
+        if sessions != self._session_count:
+            self._session_count = sessions
+            self._vacancies = self._surplus = 0
+        share = math.ceil(len(self.shards) / max(1, sessions)) + self._surplus
+        for shard in self.shards:
+            await shard.check_predecessors(connection)
         own_shards = [shard for shard in self.shards if shard.wanted is not None]
         quiet_shards = [shard for shard in own_shards if not shard.received and not shard.in_hand]
         for shard in own_shards:
@@ -311,9 +382,23 @@ class ShardShare:
             for shard in sorted(own_shards, key=lambda shard: shard.in_hand)[: len(own_shards) - share]:
                 shard.give_up()
         elif len(own_shards) < share:
-            await self._take_up(share - len(own_shards), connection)
-        elif quiet_shards and await self._take_up(1, connection):
-            # A shard had no consumer, so another may have two, and this session may be the inactive one.
+            for _ in range(share - len(own_shards)):
+                if (vacant_shard := await self._find_vacant(connection)) is None:
+                    break
+                self._take(vacant_shard)
+        else:
+            self._fill_vacancy(await self._find_vacant(connection), quiet_shards)
+
+    def _fill_vacancy(self, shard: Shard | None, quiet_shards: list[Shard]) -> None:
+        """Takes a vacant shard although this session has its share, unless another session may yet do that."""
+        self._vacancies = 0 if shard is None else self._vacancies + 1
+        if shard is not None and self._vacancies > MAX_VACANCIES:
+            # Some of the sessions take no shards. RabbitMQ counts those of a lost node, for example.
+            self._surplus += 1
+            self._take(shard)
+        elif shard is not None and quiet_shards:
+            # Another shard may have two consumers, and this session may be the inactive one.
+            self._take(shard)
             random.choice(quiet_shards).give_up()
 
     def accept(self, shard: Shard) -> None:
@@ -322,18 +407,21 @@ class ShardShare:
             shard.is_offered = True
             self._take(shard)
 
-    async def _take_up(self, limit: int, connection: AMQPConnection) -> int:
-        """Takes up to ``limit`` unconsumed shards, and returns how many. RabbitMQ counts only active consumers."""
-        free = [shard for shard in self.shards if shard.idle]
-        taken = 0
-        for shard in random.sample(free, min(len(free), max(limit, MAX_SHARDS_CHECKED))):
-            if taken == limit:
-                break
+    def receive(self, shard: Shard, offer: Offer) -> bool:
+        """Handles an offer of the shard, and returns whether its sender has counted this session as a reader."""
+        shard.predecessors.update(offer, asyncio.get_running_loop().time())
+        if offer.is_vacant:
+            self.accept(shard)
+        return self.joined
+
+    async def _find_vacant(self, connection: AMQPConnection) -> Shard | None:
+        """Returns a shard without a consumer, if a sample has one. RabbitMQ does not count standby consumers."""
+        others = [shard for shard in self.shards if shard.idle]
+        for shard in random.sample(others, min(len(others), MAX_SHARDS_CHECKED)):
             _, consumers = await self._session.count(connection, shard.queue)
             if not consumers and self._main.wanted is not None:
-                taken += 1
-                self._take(shard)
-        return taken
+                return shard
+        return None
 
     def _take(self, shard: Shard) -> None:
         shard.pause.is_paused = self._main.pause.is_paused

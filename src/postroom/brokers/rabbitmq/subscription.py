@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
+from postroom.base.policy.key_rules import Throttle
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reserved_names import records_starts
@@ -21,6 +22,7 @@ from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeo
 from .amqp.frames import Delivered
 from .connecting import backoffs
 from .notes import Notes
+from .offers import Offer
 from .window import Window, Windows
 
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
@@ -59,8 +61,8 @@ class SubscriptionOwner(Protocol):
     def taken_back(self, subscription: "RabbitMQSubscription", channel: Channel, why: str) -> None: ...
     async def may_use(self, connection: AMQPConnection, name: str) -> bool: ...
     def announce(self, name: str) -> None: ...
-    def has_only_rate(self, queue: str) -> bool: ...
-    def offer(self, shard: str) -> None: ...
+    def throttle_of(self, queue: str) -> Throttle | None: ...
+    async def offer(self, offer: Offer, reader_count: int) -> bool: ...
     async def count(self, connection: AMQPConnection, queue: str) -> tuple[int, int]: ...
 
 

@@ -284,8 +284,7 @@ async def declare_urgent(connection: AMQPConnection, target: str) -> bool:
 
 
 async def notify(connection: AMQPConnection, queue: str) -> None:
-    """Tells the queue's consumers to check for a pause, for shards and for urgent queues. With the name of a shard,
-    it offers them that shard."""
+    """Tells the queue's consumers to check for a pause, for shards and for urgent queues."""
     with suppress(ChannelClosed):  # there was never a consumer, or this account may not write to it
         async with await connection.channel() as channel:
             channel.publish(CONTROL, "", queue.encode(), content_type="text/plain", type="pause")
