@@ -19,6 +19,8 @@ SOAKS = {
     "alarm": "sets RabbitMQ's memory alarm under load",
     "long-jobs": "runs jobs that hold the GIL for three heartbeats, and that exceed RabbitMQ's consumer_timeout",
     "cluster-kill": "kills each of a cluster's three nodes in turn",
+    "cluster-loss": "works on after a cluster has lost one of three nodes"
+    " (rows: new-queue, running-jobs, count, keys, deploy, consumer-max)",
     "poison-neighbours": "publishes events that kill or hang their executor among a thousand good ones",
     "hostile-workers": "workers that fork, exit, hang, close or cancel what is not theirs, among 5,000 good events",
     "rubbish-in": "sends random bytes and JSON of the wrong type to a typed queue",

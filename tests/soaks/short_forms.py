@@ -28,7 +28,7 @@ OF_PROCESSORS = (
     "error-flood",
 )
 ON_POSTGRESQL = ("live-resume", "night", "safe-defaults")
-ON_RABBITMQ = ("poison-neighbours", "live-resume", "night", "cluster-kill")
+ON_RABBITMQ = ("poison-neighbours", "live-resume", "night", "cluster-kill", "cluster-loss")
 ON_A_SHARED_NODE = ("alarm", "long-jobs")
 
 WITH_THEIR_OWN_TESTS = (
