@@ -287,6 +287,7 @@ def _remove_obsolete(headers: Headers) -> Headers:
     """Removes the headers that an outcome makes obsolete."""
     headers.pop(h.EXHAUSTED, None)
     headers.pop(h.SUSPECT, None)
+    headers.pop(h.NEEDS_WORKER, None)
     headers.pop(h.NEWER_SINCE, None)
     return headers
 
@@ -306,6 +307,8 @@ def after_crash(message: Message, cause: ExitCause, options: RetryOptions, momen
     headers.pop(h.TRACEBACK, None)
     headers.pop(h.FAILED_STEP, None)
     headers[h.LAST_CRASH] = attempts
+    if cause.kind is ExitKind.CONSUMER_DIED:
+        headers[h.NEEDS_WORKER] = True
     is_timeout = cause.kind is ExitKind.TIME_LIMIT
     if is_timeout:
         headers[h.LAST_TIMEOUT] = attempts

@@ -79,6 +79,8 @@ PUT_OFF: Final = "postroom-put-off"
 """How often the queue's limits have rescheduled the event before it could start."""
 SUSPECT: Final = "postroom-suspect"
 """Makes the event run in isolation. A number means that it has started, and may have crashed."""
+NEEDS_WORKER: Final = "postroom-needs-worker"
+"""True if no other event may run in the suspect's consumer. A number means that it has started beside others."""
 STARTED: Final = "postroom-started"
 """True if this copy of the event was about to start. A copy that replaces it lacks the header."""
 NOT_BEFORE: Final = "postroom-not-before"
@@ -149,6 +151,7 @@ _FAILURE_HEADERS: Final = (
     FIRST_FAILED,
     RETRY_DUE,
     SUSPECT,
+    NEEDS_WORKER,
     NOT_BEFORE,
     NEWER_SINCE,
     LAST_ERROR,
@@ -358,7 +361,12 @@ def for_requeue(headers: Mapping[str, Header]) -> Headers:
     return rescheduled({name: value for name, value in without_past(headers).items() if name not in _BURIAL_HEADERS})
 
 
+def needs_worker(headers: Headers) -> bool:
+    """Returns whether a consumer has died while the event ran as a suspect, so that it must have one to itself."""
+    return headers.get(NEEDS_WORKER) is True
+
+
 def is_suspect(headers: Headers) -> bool:
     """Returns whether the event is suspected of killing executors: it was redelivered twice without an outcome, or
-    has killed one. If it starts and is redelivered again, that counts as a crash."""
+    has killed one. If it starts alone and is redelivered again, that counts as a crash."""
     return SUSPECT in headers or (CRASHES in headers and number(headers, CRASHES) > 0)

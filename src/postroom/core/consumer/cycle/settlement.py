@@ -537,11 +537,18 @@ class Settlement:
     # Background tasks
 
     async def note_alone(self, event: InFlightEvent) -> None:
-        """Records at the broker that a suspect is about to run in isolation. Only then can the suspect be blamed if
-        this consumer dies."""
+        """Records at the broker that a suspect is about to run as the only event. Only then can the suspect be blamed
+        if this consumer dies."""
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
+
+    async def note_accompanied(self, event: InFlightEvent) -> None:
+        """Records at the broker that other events may run beside a suspect. If this consumer dies, the suspect is not
+        blamed, but gets the next one to itself."""
+        delivery = event.delivery
+        delivery.message.headers = delivery.message.headers | {h.SUSPECT: True, h.NEEDS_WORKER: delivery.returns + 1}
+        await self._session.note(delivery, delivery.message.headers)
 
     def call_after_pending_tasks(self, callback: Callable[[], None]) -> None:
         """Calls ``callback`` once the current background tasks are done, not counting those held up by

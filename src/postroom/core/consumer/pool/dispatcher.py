@@ -130,7 +130,10 @@ class Dispatcher:
             self._run_time[queue.name] += seconds / self._weights[queue.name]
 
     def is_full_for(self, queue: QueueState) -> bool:
-        """Returns whether the queue may hold more slots, but other queues occupy all that it can get."""
+        """Returns whether the queue may hold more slots, but other queues or a suspect occupy all that it can get."""
+        reservation = self._executors.reservation
+        if reservation is not None and reservation.is_firm:
+            return not queue.suspects.groups  # Leaving a queue would return its waiting suspect too.
         return queue.name in self._competing_queues and not self._size.has_room_for(queue) and self._wants_slot(queue)
 
     def _wants_slot(self, queue: QueueState) -> bool:

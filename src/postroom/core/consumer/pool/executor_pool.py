@@ -388,6 +388,8 @@ class ExecutorPool:
     def room_beside_suspects(self, queue: QueueState, max_events: int) -> int:
         """Returns how many of ``max_events`` further events of the queue may start without taking the slots of
         suspects."""
+        if self._executors.reservation is not None:
+            return 0
         if not self._quarantine.executors:
             return max_events
         return self._quarantine.count_slots().room_for_new_events(queue, max_events)

@@ -11,8 +11,9 @@ The suspects of a dead executor run side by side, each in its own process, so an
 again. Meanwhile the pool goes on with new events. When a suspect repeats the crash, those of other queues return to
 the pool. Those of its own queue stay, because bad input often comes in series.
 
-Just before a marked event starts, the broker records the start. If the event is then redelivered, that counts as a
-crash. A redelivery alone proves nothing: lost connections and cancelled subscriptions also return unstarted events.
+Just before a marked event starts, the broker records the start. If the event is then redelivered, and was the only
+one in the consumer, that counts as a crash: see ``reservations``. A redelivery alone proves nothing: lost connections
+and cancelled subscriptions also return unstarted events.
 
 A consumer holds only one marked event, and starts it only after it has rescheduled the others with a short delay.
 """
@@ -40,6 +41,7 @@ from postroom.core.consumer.timers import Timers
 from postroom.core.history.attempt import CUT_OFF
 
 from .members import PoolMembers
+from .reservations import Reservations
 from .suspect_slots import SuspectSlots
 
 IDLE_TIMEOUT: Final = 30.0  # seconds that the last quarantine executor waits for another suspect
@@ -86,6 +88,7 @@ class Quarantine:
         self._subscriptions = subscriptions
         self._log = log
         self._timers = Timers()
+        self._reservations = Reservations(executors, queues, active, settlement, log)
         self._unrecorded_event: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
         self._is_recording = False
 
@@ -274,8 +277,10 @@ class Quarantine:
     def _start_next(self, queue: QueueState, executor: ExecutorProcess) -> None:
         suspect = queue.suspects.groups[0][0]
         if suspect is self._unrecorded_event:
-            self._is_recording = True
-            self._settlement.tasks.start(self._record_start(suspect))
+            self._reservations.reserve_if_needed(suspect)
+            if self._reservations.may_start(suspect):
+                self._is_recording = True
+                self._settlement.tasks.start(self._record_start(suspect))
             return
         events = queue.suspects.groups.popleft()
         queue.suspects.forget(suspect)
@@ -287,15 +292,17 @@ class Quarantine:
         return [queue for queue in self._active_queues.with_suspects() if self._pool.serves(queue)]
 
     async def _record_start(self, event: InFlightEvent) -> None:
-        await self._settlement.note_alone(event)
+        await self._reservations.record_start(event)
         self._is_recording = False
         if self._unrecorded_event is event:
             self._unrecorded_event = None
         self.feed()
 
     def _has_room(self, queue: QueueState, slots: SuspectSlots) -> bool:
-        """Returns whether the queue's concurrency and limits let its next suspect run."""
+        """Returns whether the queue's concurrency and limits, and a reservation, let its next suspect run."""
         group = queue.suspects.groups[0]
+        if not self._reservations.may_start(group[0]):
+            return False
         if group[0].crash is not None and not slots.has_room_for_suspect(queue):
             return False
         return queue.gate.has_room_for(group, self._executors.events(queue.name))

@@ -27,6 +27,7 @@ from postroom.base.system.release_link import ReleaseLink
 from postroom.base.url import without_login
 from postroom.brokers.questions import CancelMode
 from postroom.core.consumer.state.in_flight import InFlightEvent
+from postroom.core.consumer.state.reservation import Reservation
 from postroom.core.executor.protocol import (
     CleanUp,
     Declared,
@@ -103,6 +104,7 @@ class Executors:
         self.template = Template()
         """The template of the code that is being served."""
         self.is_shutting_down = False
+        self.reservation: Reservation | None = None
         self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping)
         self._unlogged_failures: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None

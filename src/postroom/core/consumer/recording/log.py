@@ -285,6 +285,13 @@ class ConsumerLog:
         )
         self._write(logging.WARNING, deliveries[0], text, reason, company)
 
+    def reserves_worker(self, delivery: Delivery) -> None:
+        text = (
+            "may have killed a worker. To show whether it is at fault, this worker lets its running jobs end, and "
+            "starts no others until this one has ended too"
+        )
+        self._write(logging.WARNING, delivery, text)
+
     def runs_long(self, delivery: Delivery, seconds: float, limit: float, stack: str) -> None:
         """Warns that the event has used half of its time limit, and shows where its handler is."""
         self._write(

@@ -43,7 +43,9 @@ class Isolation(Recovery):
         # After an outage all unacknowledged events are redelivered, and none of them is to blame.
         is_blameless = self._is_after_outage or self._exceeds_broker_timeout
         returns = 0 if is_blameless else self._in_flight.returns_by_others(event.delivery)
-        # ``Settlement.note_alone`` writes this header just before a suspect starts in isolation.
+        # ``Settlement.note_accompanied`` or ``note_alone`` writes one of these headers just before a suspect starts.
+        if returns > 0 and 0 < h.number(headers, h.NEEDS_WORKER) <= event.delivery.returns:
+            event.delivery.message.headers = headers | {h.NEEDS_WORKER: True}
         has_started_alone = 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns
         if returns > 0 and has_started_alone:
             self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
