@@ -11,7 +11,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
-from postroom.brokers.rabbitmq import session, topology
+from postroom.brokers.rabbitmq import session, session_link, subscriptions, topology
 from postroom.brokers.rabbitmq.absences import Absences, InUse, Lookup, Missing
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError
@@ -71,7 +71,8 @@ def test_polling_adds_no_errors_to_the_log(
 ) -> None:
     if form is not None:
         replace_queue(url, {"x-queue-type": form})
-    monkeypatch.setattr(session, "POLL_INTERVAL", 0.02)
+    for module in (session_link, subscriptions):
+        monkeypatch.setattr(module, "POLL_INTERVAL", 0.02)
 
     def log_an_error(broker: RabbitMQBroker) -> str:
         name = new_id()

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from postroom.brokers.rabbitmq import session, topology
+from postroom.brokers.rabbitmq import subscriptions, topology
 from postroom.brokers.rabbitmq.amqp.connection import Channel
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from testbed.waiting import TIMEOUT, eventually
@@ -40,11 +40,11 @@ def test_a_session_subscribes_to_a_few_queues_at_a_time(broker, consumer, monkey
             declaring.remove(queue)
 
     monkeypatch.setattr(topology, "declare_queue", counted)
-    queues = [new_queue() for _ in range(session.MAX_SUBSCRIBING + 4)]
+    queues = [new_queue() for _ in range(subscriptions.MAX_SUBSCRIBING + 4)]
     for queue in queues:
         consumer.subscribe(queue, 1)
     eventually(lambda: broker.consumer_counts(["missing", *queues]) == dict.fromkeys(queues, 1), "all are consumed")
-    assert max(concurrent) <= session.MAX_SUBSCRIBING
+    assert max(concurrent) <= subscriptions.MAX_SUBSCRIBING
 
 
 @pytest.mark.slow

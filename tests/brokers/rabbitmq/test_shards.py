@@ -15,7 +15,7 @@ from postroom.brokers.rabbitmq import topology
 from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import QUORUM
-from postroom.brokers.rabbitmq.session import RabbitMQSession
+from postroom.brokers.rabbitmq.session_link import SessionLink
 from postroom.brokers.rabbitmq.shards import Shard
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
@@ -69,7 +69,7 @@ def test_no_shard_is_left_over_by_a_member_that_takes_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It takes its share of nothing: the other one finds that shards have nobody, and goes beyond its own share."""
-    monkeypatch.setattr("postroom.brokers.rabbitmq.session.REBALANCE_INTERVAL", 0.2)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.REBALANCE_INTERVAL", 0.2)
     broker.declare(queue, keys=True)
     foreign.basic_consume(topology.members(queue), lambda *_: None)
     publish(broker, queue)
@@ -386,7 +386,7 @@ def test_a_shard_with_a_running_event_never_looks_vacant(broker, queue, foreign,
 
 @pytest.mark.slow
 def test_a_busy_consumer_takes_the_shards_that_nobody_else_takes(broker, queue, foreign, monkeypatch) -> None:
-    monkeypatch.setattr("postroom.brokers.rabbitmq.session.REBALANCE_INTERVAL", 0.2)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.REBALANCE_INTERVAL", 0.2)
     broker.declare(queue, keys=True)
     foreign.basic_consume(topology.members(queue), lambda *_: None)
     publish(broker, queue)
@@ -419,15 +419,15 @@ def test_a_standby_passes_on_no_urgent_events(
     broker.publish(queue, urgent_events(3), 0, 30)
     shard = topology.target(queue, {LIMIT_KEY: "a"})
     foreign.basic_consume(shard, lambda *_: None)
-    count, misled = RabbitMQSession.count, []
+    count, misled = SessionLink.count, []
 
-    async def count_too_early(session: RabbitMQSession, connection: AMQPConnection, name: str) -> tuple[int, int]:
+    async def count_too_early(link: SessionLink, connection: AMQPConnection, name: str) -> tuple[int, int]:
         if name == shard and not misled:
             misled.append(name)
             return 0, 0
-        return await count(session, connection, name)
+        return await count(link, connection, name)
 
-    monkeypatch.setattr(RabbitMQSession, "count", count_too_early)
+    monkeypatch.setattr(SessionLink, "count", count_too_early)
     standby = Consumer(broker)
     standby.subscribe_limited(queue, 10)
 
@@ -514,7 +514,7 @@ def wait_until_subscribed(broker: RabbitMQBroker, consumer: Consumer, queue: str
     ],
 )
 def test_shards_that_appear_after_subscribing_are_consumed(broker, queue, monkeypatch, headers, delay) -> None:
-    monkeypatch.setattr("postroom.brokers.rabbitmq.session.POLL_INTERVAL", 3600)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.subscriptions.POLL_INTERVAL", 3600)
     with closing(Consumer(broker)) as consumer:
         consumer.subscribe(queue, 10)
         wait_until_subscribed(broker, consumer, queue)
@@ -572,7 +572,7 @@ def test_a_queue_that_gains_keys_does_not_keep_the_low_prefetch_of_its_shards(br
 
 @pytest.mark.medium
 def test_the_backlog_of_a_queue_that_gains_a_limit_waits_for_its_shards(broker, queue, monkeypatch, caplog) -> None:
-    monkeypatch.setattr("postroom.brokers.rabbitmq.session.SHARDS_TIMEOUT", 60)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.arrivals.SHARDS_TIMEOUT", 60)
     broker.publish(queue, sent := messages(3), 0, 30)
     with closing(Consumer(broker)) as consumer:
         consumer.subscribe_limited(queue, 10)

@@ -57,5 +57,5 @@ def test_a_consumer_that_has_left_during_the_wait_gets_no_event(rabbit_node, cou
         consumer.unsubscribe(queue)
         broker.publish(queue, [message()], 0, 30)
         broker.publish(queue, [message(**{URGENT: True})], 0, 30)
-        eventually(lambda: not consumer._session._subscriptions[queue]._align_lock.locked())
+        eventually(lambda: not consumer._session._subscriptions.by_name[queue]._align_lock.locked())
         assert [delivery.returns for delivery in consumer.take(queue, 2)] == [0, 0]

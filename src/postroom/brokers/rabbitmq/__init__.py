@@ -3,9 +3,10 @@
 - ``broker`` implements ``brokers.base``, and ``control`` serves the commands.
 - ``diagnose`` serves the doctor. ``policies``, ``probes`` and ``dropped_letters`` find what a policy harms.
 - Publishing: ``publisher`` passes messages from any thread to ``sender``. ``requests`` also waits for replies.
-- Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
+- Consuming: a ``session`` has ``subscriptions``, which keeps one ``subscription`` per queue. Their events pass
+  ``arrivals``, and ``copies`` has ``republish`` publish retries and dead letters. All share a ``session_link``.
   A ``window`` keeps a subscription within its prefetch, and ``census`` counts the workers behind the consumers.
-- ``returns``, ``suspects`` and ``starts`` keep the notes from which a consumer learns what happened before a crash.
+- ``notes`` keeps a held event's attempts, crashes and start in a ``note_stream``, for the next consumer.
 - ``shards`` divides a queue's keys among the sessions, and ``offers`` hands them over while events still run.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
 - ``absences`` remembers which optional queues do not exist, so that RabbitMQ's log stays quiet.

@@ -18,28 +18,32 @@ import asyncio
 import math
 import random
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Final
+
+from msgspec import Struct
 
 from postroom.base.policy.key_rules import KeyRules
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
 from postroom.brokers.session import Delivery
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, SettingsError
 
-from . import delays, topology
+from . import delays, offers, topology
 from .amqp.connection import AMQPConnection, Channel, NotPermitted
 from .amqp.frames import Delivered
+from .connecting import backoffs
 from .declaring import probably_exists
 from .declaring import queue as declared
 from .offers import OFFER_INTERVAL, Offer, Predecessors
-from .subscription import RabbitMQSubscription, SubscriptionOwner, Tag, may_lack_leader
+from .subscription import MAX_BACKOFF, RabbitMQSubscription, SubscriptionOwner, Tag, may_lack_leader
 
 SHARD_PREFETCH: Final = 256
 """The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
 
 LEFTOVER_PREFETCH: Final = 8  # for each shard of a queue that has keys only in another release
 REBALANCE_INTERVAL: Final = 1.0  # seconds, on average
+JOIN_INTERVAL: Final = 0.1  # seconds between attempts to join the sessions that share a queue's shards
 DRAIN_INTERVAL: Final = 0.02  # seconds between checks whether a shard's running events have ended
 MAX_SHARDS_CHECKED: Final = 8  # shards whose consumers are counted in one search for a vacant shard
 MAX_VACANCIES: Final = 3  # rebalancings in a row that may find a vacant shard before a session exceeds its share
@@ -70,7 +74,7 @@ class Shard(RabbitMQSubscription):
     closes the channel, which requeues all deliveries in order. Cancelling the consumer, lowering the prefetch or
     requeueing a single event could let another consumer get the later events of a key before the earlier ones."""
 
-    def __init__(self, queue: str, events_of: str, session: SubscriptionOwner) -> None:
+    def __init__(self, queue: str, events_of: str, owner: SubscriptionOwner) -> None:
         self._kept: list[Delivery] = []  # events that the listener gave back, or never got
         self._passed_on: dict[Tag, str] = {}  # the limit key of each event that the listener has got
         self.predecessors = Predecessors()
@@ -82,7 +86,7 @@ class Shard(RabbitMQSubscription):
         self._inherited = False  # events have come that another consumer had in hand
         self._taken_over = 0.0  # when the former consumer has stopped its events, by the loop's clock
         self._urgent_keys = (topology.urgent(queue).encode(), delays.word(topology.urgent(queue)).encode())
-        super().__init__(queue, session)
+        super().__init__(queue, owner)
         self.windows.update(is_shard=True)
         self.events_of = events_of
         self.received = False  # an event has arrived since the last rebalancing
@@ -114,7 +118,7 @@ class Shard(RabbitMQSubscription):
     def give_up(self) -> None:
         """Stops consuming the shard, once its running events have ended."""
         self.wanted = None
-        self._session.realign(self)
+        self._owner.realign(self)
 
     def _expect_delivery(self) -> None:
         """Gives the shard up, unless a delivery soon proves that this session is its active consumer."""
@@ -159,7 +163,7 @@ class Shard(RabbitMQSubscription):
         if not self._active:
             self._waiting += deliveries
             self._expect_delivery()
-            self._session.realign(self)
+            self._owner.realign(self)
             return
         deliveries = self._end_wait() + deliveries
         if self._probe is not None:  # it was the first of the urgent events
@@ -174,7 +178,7 @@ class Shard(RabbitMQSubscription):
     def _admit(self, deliveries: list[Delivery]) -> list[Delivery]:
         """Returns the deliveries that the listener may get. It counts only its own events against the limit, so
         those that would exceed the limit together with the predecessors' events wait here."""
-        throttle = self._session.throttle_of(self.events_of)
+        throttle = self._owner.throttle_of(self.events_of)
         if throttle is None or not throttle.at_once:
             return deliveries
         elsewhere = self.predecessors.count_by_key()
@@ -228,11 +232,11 @@ class Shard(RabbitMQSubscription):
             self._expect_delivery()
         self.is_offered = False
         if self._needs_probe:
-            ready, _ = await self._session.count(connection, self.queue)
+            ready, _ = await self._owner.link.count(connection, self.queue)
             if not ready and self._needs_probe:
                 probe = self._waiting.pop(0)
                 self._probe = probe.message.id
-                self._session.move_into_shard(probe)
+                self._owner.arrivals.move_into_shard(probe)
 
     @property
     def _needs_probe(self) -> bool:
@@ -252,7 +256,7 @@ class Shard(RabbitMQSubscription):
         self._leaving = True
         self._kept += self._end_wait()
         try:
-            self._session.listener.on_recall(self.events_of, lambda delivery: delivery.tag.subscription is self)
+            self._owner.listener.on_recall(self.events_of, lambda delivery: delivery.tag.subscription is self)
             handover = new_id()
             while not await self._drain(channel, OFFER_INTERVAL):
                 if await self._may_release(channel, handover):
@@ -274,7 +278,7 @@ class Shard(RabbitMQSubscription):
 
     async def _may_release(self, channel: Channel, handover: str) -> bool:
         """Returns whether no other session could exceed the limit if it got the shard now."""
-        throttle = self._session.throttle_of(self.events_of)
+        throttle = self._owner.throttle_of(self.events_of)
         if throttle is None:
             return False
         if not throttle.at_once:
@@ -282,10 +286,10 @@ class Shard(RabbitMQSubscription):
         if any(tag.number in self.windows.urgent.deliveries for tag in self._find_running()):
             return False  # RabbitMQ would not count this session as a consumer of the shard itself.
         with suppress(BrokerError):
-            _, sessions = await self._session.count(channel.connection, topology.members(self.events_of))
+            _, sessions = await self._owner.link.count(channel.connection, topology.members(self.events_of))
             # Any session may be a standby, which gets the shard at once. So all must confirm that they know the
             # running events, which release 0.10 never does. An account that may not count gets 0.
-            _, consumers = await self._session.count(channel.connection, self.queue)
+            _, consumers = await self._owner.link.count(channel.connection, self.queue)
             return consumers > 0 and await self._offer(channel, handover, is_vacant=False, reader_count=sessions)
         return False
 
@@ -301,7 +305,7 @@ class Shard(RabbitMQSubscription):
             self._kept = []
             await self._requeue()
             with suppress(BrokerError):  # The running events stay valid, and the next pass tries again.
-                _, consumers = await self._session.count(channel.connection, self.queue)
+                _, consumers = await self._owner.link.count(channel.connection, self.queue)
                 fewest_consumers = min(consumers, fewest_consumers)
                 await self._offer(channel, handover, is_vacant=consumers == fewest_consumers)
             is_drained = await self._drain(channel, OFFER_INTERVAL)
@@ -310,11 +314,15 @@ class Shard(RabbitMQSubscription):
         if channel is not self._channel:  # Its events are forgotten here, but they may still run.
             return False
         running = {**self.predecessors.running, handover: list(self._find_running().values())}
-        return await self._session.offer(Offer(self.queue, handover, running, is_vacant), reader_count)
+        link = self._owner.link
+        offer = Offer(self.queue, handover, running, is_vacant)
+        sending = link.background.start(offers.send(link.republisher.connection, offer, reader_count))
+        await asyncio.wait([sending], timeout=OFFER_INTERVAL)
+        return sending.done() and not sending.cancelled() and sending.result()
 
     async def check_predecessors(self, connection: AMQPConnection) -> None:
         if self.predecessors.running:
-            _, consumers = await self._session.count(connection, self.queue)
+            _, consumers = await self._owner.link.count(connection, self.queue)
             self.predecessors.expire(consumers - 1, connection.loop.time(), TAKEOVER_DELAY)
 
 
@@ -323,17 +331,18 @@ class ShardShare:
     without a key. ``prefetch`` is the prefetch of each shard."""
 
     def __init__(
-        self, main: RabbitMQSubscription, shards: list[Shard], prefetch: int, session: SubscriptionOwner
+        self, main: RabbitMQSubscription, shards: list[Shard], prefetch: int, owner: SubscriptionOwner
     ) -> None:
         self._main = main
         self.shards = shards
         self._prefetch = prefetch
-        self._session = session
+        self._owner = owner
         self._membership: Channel | None = None
         self._session_count = 0  # at the latest rebalancing
         self._vacancies = 0  # rebalancings in a row that have found a vacant shard, although this session had enough
         self._surplus = 0  # shards that it keeps beyond its share until the number of sessions changes
         self.unresponsive = False  # the members queue has not answered, so the session does not join
+        self._is_probing = False
         self.gets_delayed = False  # the delay queues can route directly to the shards
         self.declared = asyncio.Event()  # set once the shards exist
         self.declaring = asyncio.Lock()  # held while events may arrive although ``gets_delayed`` is not known yet
@@ -355,6 +364,45 @@ class ShardShare:
             if shard.wanted is not None and shard.wanted < prefetch:
                 shard.give_up()
 
+    async def keep(self, joining: asyncio.Semaphore) -> None:
+        """Rebalances the queue's shards periodically, until cancelled. It holds ``joining`` while it joins."""
+        link = self._owner.link
+        while True:
+            connection = link.connection
+            if connection is not None and connection.alive and not connection.closing:
+                try:
+                    async with joining if self.must_join else nullcontext():
+                        await self.rebalance(connection)
+                except BrokerError as error:
+                    link.warn_once(
+                        f"the jobs of {self._main.queue!r} may be delayed, because its keys cannot be distributed "
+                        f"among the workers: {error}"
+                    )
+                    if self.unresponsive and not self._is_probing:
+                        self._is_probing = True
+                        link.background.start(self._wait_for_members())
+            if self.joined or self.unresponsive:
+                await asyncio.sleep(random.uniform(0.5 * REBALANCE_INTERVAL, 1.5 * REBALANCE_INTERVAL))
+            else:
+                await asyncio.sleep(JOIN_INTERVAL)
+
+    async def _wait_for_members(self) -> None:
+        """Probes the members queue with a backoff until it can be consumed, and then lets the share join it again."""
+        link = self._owner.link
+        members = topology.members(self._main.queue)
+        for seconds in backoffs(MAX_BACKOFF):
+            await asyncio.sleep(seconds)
+            try:
+                await link.probe(members)
+            except (BrokerError, SettingsError) as error:
+                link.warn_once(
+                    f"the queue {members!r} cannot be read, so some workers may get more jobs than others: {error}"
+                )
+            else:
+                self._is_probing = False
+                self.unresponsive = False
+                return
+
     async def rebalance(self, connection: AMQPConnection) -> None:
         """Joins the members queue, and takes or gives up shards to reach this session's share. While it cannot join,
         it takes all shards that have no consumer. If the queue is paused or unsubscribed, it only leaves the members
@@ -367,7 +415,7 @@ class ShardShare:
             await self._join(connection)
         sessions = 1
         if not self.unresponsive:
-            _, sessions = await self._session.count(connection, topology.members(self._main.queue))
+            _, sessions = await self._owner.link.count(connection, topology.members(self._main.queue))
         if sessions != self._session_count:
             self._session_count = sessions
             self._vacancies = self._surplus = 0
@@ -418,7 +466,7 @@ class ShardShare:
         """Returns a shard without a consumer, if a sample has one. RabbitMQ does not count standby consumers."""
         others = [shard for shard in self.shards if shard.idle]
         for shard in random.sample(others, min(len(others), MAX_SHARDS_CHECKED)):
-            _, consumers = await self._session.count(connection, shard.queue)
+            _, consumers = await self._owner.link.count(connection, shard.queue)
             if not consumers and self._main.wanted is not None:
                 return shard
         return None
@@ -426,7 +474,7 @@ class ShardShare:
     def _take(self, shard: Shard) -> None:
         shard.pause.is_paused = self._main.pause.is_paused
         shard.wanted = self._prefetch
-        self._session.realign(shard)
+        self._owner.realign(shard)
 
     async def _take_up_backlog(self, connection: AMQPConnection) -> None:
         """Takes the shards whose events wait while no session has joined, as after a restart. They need not wait
@@ -452,10 +500,26 @@ class ShardShare:
             await self._take_up_backlog(connection)
             self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
         self.declared.set()
-        self._session.announce(members)
+        self._owner.link.announce(members)
         self._membership = await connection.channel()
         try:
-            await self._membership.call("basic_consume", queue=members, consumer_tag=self._session.name)
+            await self._membership.call("basic_consume", queue=members, consumer_tag=self._owner.link.name)
         except BrokerError as error:
             self.unresponsive = may_lack_leader(error, connection)
             raise
+
+
+class ConsumedQueue(Struct):
+    """A queue that a session has subscribed to, with its latest ``rules``. It has a ``share`` if it has shards."""
+
+    main: RabbitMQSubscription
+    rules: KeyRules
+    share: ShardShare | None = None
+
+    @property
+    def shards(self) -> list[Shard]:
+        return [] if self.share is None else self.share.shards
+
+    @property
+    def parts(self) -> list[RabbitMQSubscription]:
+        return [self.main, *self.shards]

@@ -22,7 +22,7 @@ from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeo
 from .amqp.frames import Delivered
 from .connecting import backoffs
 from .notes import Notes
-from .offers import Offer
+from .session_link import SessionLink
 from .window import Window, Windows
 
 MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
@@ -44,26 +44,28 @@ class Tag(Struct, eq=False):
     headers: Headers
 
 
-class SubscriptionOwner(Protocol):
-    """The part of ``RabbitMQSession`` that its subscriptions and shards use."""
-
-    name: str
-    listener: Listener
-    notes: Notes
+class ArrivalHandler(Protocol):
+    """The part of ``Arrivals`` that subscriptions use."""
 
     def withhold(self, work: Coroutine[Any, Any, None]) -> None: ...
     def arrived(self, deliveries: list[Delivery]) -> None: ...
-    def give_back(self, deliveries: Sequence[Delivery]) -> None: ...
     def move_into_shard(self, delivery: Delivery) -> None: ...
     def count_return(self, delivery: Delivery) -> None: ...
     def wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None: ...
+
+
+class SubscriptionOwner(Protocol):
+    """The part of ``Subscriptions`` that each subscription uses."""
+
+    link: SessionLink
+    listener: Listener
+    notes: Notes
+
+    @property
+    def arrivals(self) -> ArrivalHandler: ...
     def realign(self, subscription: "RabbitMQSubscription") -> None: ...
     def taken_back(self, subscription: "RabbitMQSubscription", channel: Channel, why: str) -> None: ...
-    async def may_use(self, connection: AMQPConnection, name: str) -> bool: ...
-    def announce(self, name: str) -> None: ...
     def throttle_of(self, queue: str) -> Throttle | None: ...
-    async def offer(self, offer: Offer, reader_count: int) -> bool: ...
-    async def count(self, connection: AMQPConnection, queue: str) -> tuple[int, int]: ...
 
 
 class Pause:
@@ -104,7 +106,7 @@ class RetryTimer:
 class RabbitMQSubscription:
     """Consumes one queue. The session sets ``wanted`` to a prefetch, or to None to stop, and ``align`` applies it."""
 
-    def __init__(self, queue: str, session: SubscriptionOwner) -> None:
+    def __init__(self, queue: str, owner: SubscriptionOwner) -> None:
         self.queue = queue
         self.position = 0  # among the session's subscriptions, which decides its connection
         self.events_of = queue  # the queue's name for the listener
@@ -115,7 +117,7 @@ class RabbitMQSubscription:
         self.form: str | None = None  # set if the queue is known to be adopted
         self._has_refused_timeout = False  # this reveals a classic queue to an account that may not declare it
         self.unresponsive = ""  # a queue that has not answered, and is first probed on another connection
-        self._session = session
+        self._owner = owner
         self._void: asyncio.Future[None] | None = None
         self._align_lock = asyncio.Lock()
         self._declaring_urgent = asyncio.Lock()  # keeps the callers of ``ensure_urgent`` in order
@@ -158,6 +160,11 @@ class RabbitMQSubscription:
     def holds(self, tag: Tag) -> bool:
         """Returns whether the delivery is still in hand, on an open channel."""
         return tag.channel is self._channel and tag.channel.open and tag.number in self._acks
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this consumes the queue itself, and not one of its shards."""
+        return self.queue == self.events_of
 
     @property
     def channel(self) -> Channel | None:
@@ -242,7 +249,7 @@ class RabbitMQSubscription:
             is_outage = not refused or self._acks.in_hand > 0
             self.lose()
             if is_outage:
-                self._session.taken_back(self, channel, why)
+                self._owner.taken_back(self, channel, why)
 
     def look_for_urgent(self) -> None:
         """Makes the next ``align`` check whether the urgent queue has been created."""
@@ -263,7 +270,7 @@ class RabbitMQSubscription:
 
     async def _find_urgent(self, connection: AMQPConnection) -> None:
         name = self.windows.urgent.queue
-        self.windows.update(has_urgent=await self._session.may_use(connection, name))
+        self.windows.update(has_urgent=await self._owner.link.may_use(connection, name))
         if self.windows.demand.has_urgent:  # The first urgent publish creates that queue, at any time.
             await topology.wait_until_started(connection, name)
 
@@ -279,7 +286,7 @@ class RabbitMQSubscription:
 
     def _resize_soon(self) -> None:
         self._must_resize = True
-        self._session.realign(self)
+        self._owner.realign(self)
 
     async def _resize(self) -> None:
         self._must_resize = False
@@ -329,14 +336,14 @@ class RabbitMQSubscription:
         elif not self._ack_sender.is_holding_back:
             # An acknowledgement triggers the next delivery. Hold it back until that can be an urgent event.
             self._ack_sender.is_holding_back = True
-            self._session.realign(self)
+            self._owner.realign(self)
 
     # AMQP consumers
 
     def _next_tag(self) -> str:
         # Never reuse a consumer tag on a channel: RabbitMQ 3.10 would close the connection (541).
         self._consumers += 1
-        return f"{self._session.name}-{self._consumers}"
+        return f"{self._owner.link.name}-{self._consumers}"
 
     async def _consume(self, window: Window, prefetch: int) -> None:
         """Adds a consumer to the window."""
@@ -385,7 +392,9 @@ class RabbitMQSubscription:
             delivery = Delivery(self.events_of, message, count, own_tag, named=decoded.named)
             # A delayed event's routing key begins with a digit and a dot for each delay queue.
             if len(key) > 2 * delays.RUNGS and (due := due_times.if_early(key, properties, message)):
-                self._session.wait_again(delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties))
+                self._owner.arrivals.wait_again(
+                    delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties)
+                )
                 continue
             if redelivered:
                 is_replaced = self._count_redelivery(delivery, properties)
@@ -408,7 +417,7 @@ class RabbitMQSubscription:
             delivery.returns += 1
             needs_copy = delivery.returns == 1 and self.should_consume and not h.is_suspect(delivery.message.headers)
         if needs_copy:
-            self._session.count_return(delivery)
+            self._owner.arrivals.count_return(delivery)
         return needs_copy
 
     def _await_notes(self, deliveries: list[Delivery]) -> None:
@@ -422,11 +431,11 @@ class RabbitMQSubscription:
             self._unexamined += deliveries
         else:
             self._unexamined = deliveries
-            self._session.withhold(self._examine(deliveries))
+            self._owner.arrivals.withhold(self._examine(deliveries))
 
     async def _examine(self, unexamined: list[Delivery]) -> None:
         """Passes the deliveries on in order, the redelivered ones with their notes. The list grows meanwhile."""
-        notes = self._session.notes
+        notes = self._owner.notes
         while unexamined and unexamined is self._unexamined:
             deliveries = unexamined.copy()
             redeliveries = [delivery for delivery in deliveries if delivery.returns]
@@ -443,7 +452,7 @@ class RabbitMQSubscription:
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
         if self.should_consume:
-            self._session.arrived(deliveries)
+            self._owner.arrivals.arrived(deliveries)
         else:  # They arrived after unsubscribing.
             self.give_back(deliveries)
 
@@ -481,7 +490,7 @@ class RabbitMQSubscription:
         """Has ``align`` requeue the deliveries, after it has shrunk a window through which too many would return."""
         self._returning += [delivery for delivery in deliveries if self.holds(delivery.tag)]
         self._must_resize |= bool(self.windows.find(lambda plan: plan.must_shrink))
-        self._session.realign(self)
+        self._owner.realign(self)
 
     async def _requeue(self) -> None:
         """Requeues the deliveries that were given back. One that may be near a policy's delivery limit is replaced by
@@ -492,7 +501,7 @@ class RabbitMQSubscription:
         # Events that arrived after unsubscribing may have been given back before those that the listener had.
         deliveries = sorted(self._returning, key=lambda delivery: delivery.tag.number)
         self._returning = []
-        await self._session.notes.release(deliveries)
+        await self._owner.notes.release(deliveries)
         while self.windows.demand.prefetch is None and len(deliveries) > REQUEUE_BATCH_SIZE:
             self._requeue_now(deliveries[:REQUEUE_BATCH_SIZE])
             del deliveries[:REQUEUE_BATCH_SIZE]
@@ -505,7 +514,7 @@ class RabbitMQSubscription:
             if not self.holds(delivery.tag):
                 continue
             if self.form is None and delivery.tag.returns >= adoption.MAX_RETURNS:
-                self._session.count_return(delivery)
+                self._owner.arrivals.count_return(delivery)
             else:
                 numbers.append(delivery.tag.number)
         if numbers:
@@ -527,7 +536,7 @@ class RabbitMQSubscription:
             return
         self._ack_sender.write(channel, float("inf"))
         self._is_closing = True
-        notes = self._session.notes
+        notes = self._owner.notes
         try:
             await self._leave(channel)
             await notes.release([delivery for delivery in notes.held if delivery.tag.channel is channel])
@@ -540,6 +549,18 @@ class RabbitMQSubscription:
         """Cancels the AMQP consumers before the channel is closed (see ``Channel.close``)."""
         self.wanted = None
         await self._change(None)
+
+
+def acknowledge(deliveries: Sequence[Delivery]) -> None:
+    for subscription, own_deliveries in by_subscription(deliveries).items():
+        subscription.finish([delivery.tag for delivery in own_deliveries])
+
+
+def by_subscription(deliveries: Sequence[Delivery]) -> dict[RabbitMQSubscription, list[Delivery]]:
+    grouped: dict[RabbitMQSubscription, list[Delivery]] = {}
+    for delivery in deliveries:
+        grouped.setdefault(delivery.tag.subscription, []).append(delivery)
+    return grouped
 
 
 def may_lack_leader(error: BrokerError, connection: AMQPConnection) -> bool:

@@ -379,8 +379,8 @@ def test_bodies_of_any_size_arrive_in_frames_of_8_kib(small_frames: RabbitMQBrok
         hold.subscribe(queue, 5)
         recorder.act = hold.ack
         await recorder.until(lambda: len(recorder.deliveries) == len(sent))
-        assert hold._connection is not None
-        assert hold._connection.max_frame == 8192
+        assert hold._link.connection is not None
+        assert hold._link.connection.max_frame == 8192
         assert [delivery.message for delivery in recorder.deliveries] == sent
 
     consuming(small_frames, body)

@@ -1,0 +1,89 @@
+"""Handles what commands and other workers tell or ask a session."""
+
+import asyncio
+import time
+
+import msgspec
+
+from postroom.base.wire.reply import Reply
+from postroom.brokers.questions import CancelMode, CancelQuestion, ReportQuestion
+from postroom.brokers.session import Listener
+
+from . import absences, census, notices, offers
+from .cancelled_events import CancelledEvent, CancelledEvents
+from .session_link import SessionLink
+from .shards import (
+    Shard,
+    ShardShare,
+)
+from .subscriptions import Subscriptions
+
+
+class SessionNotices:
+    """Has the callbacks for ``notices.listen``."""
+
+    def __init__(
+        self, link: SessionLink, listener: Listener, subscriptions: Subscriptions, cancelled: CancelledEvents
+    ) -> None:
+        self._link = link
+        self._listener = listener
+        self._subscriptions = subscriptions
+        self._cancelled = cancelled
+
+    def on_notice(self, notice: notices.Notice, address: str) -> None:
+        """Handles a notice about one of this session's queues: checks again whether the queue is paused, accepts a
+        shard, or passes a question to the listener and sends the answer to ``address``. Remembers an event that is
+        cancelled in advance."""
+        if isinstance(notice, str):
+            self._link.absences.forget(absences.owner(notice))
+            if found := self._find_shard(notice):  # This is how release 0.10 offers a shard.
+                share, shard = found
+                share.accept(shard)
+            elif notice in self._subscriptions.queues:
+                self._subscriptions.realign(self._subscriptions.by_name[notice], fresh=True)
+            return
+        queues = notice.queues if isinstance(notice, ReportQuestion) else [notice.queue]
+        if self._subscriptions.by_name.keys().isdisjoint(queues):
+            return
+        if isinstance(notice, CancelQuestion) and notice.how == notices.WHEN_IT_ARRIVES:
+            self._cancelled.add(CancelledEvent(notice.queue, notice.event), notice.requested_at or time.time())
+            notice = msgspec.structs.replace(notice, how=CancelMode.UNSTARTED)  # it may have arrived by now
+        answer = self._listener.on_question(notice)
+        if address:
+            reply = Reply({}, msgspec.json.encode(answer))
+            self._link.background.start(self._link.republisher.reply(address, "", reply, "a question to workers"))
+
+    def on_absences(self, body: bytes, address: str) -> None:
+        answer = (
+            census.answer(body, self._count_consumers) or self._on_offer(body) or self._link.absences.receive(body)
+        )
+        if answer is not None and address:
+            self._link.background.start(self._link.republisher.reply(address, "", Reply({}, answer), "a lookup"))
+
+    def _on_offer(self, body: bytes) -> bytes | None:
+        """Handles the message if it is an offer of one of this session's shards, and returns any confirmation."""
+        offer = offers.decode(body)
+        if offer is None or not (found := self._find_shard(offer.shard)):
+            return None
+        share, shard = found
+        return b"{}" if share.receive(shard, offer) else None
+
+    def _count_consumers(self, question: census.Question) -> census.Answer:
+        """Returns this session's part of the consumers of those of the queues on which it has had any recently."""
+        now = asyncio.get_running_loop().time()
+        answer = {}
+        for queue in self._subscriptions.by_name.keys() & question.queues:
+            window = self._subscriptions.by_name[queue].windows.main
+            recent_count = window.count_consumers(now - question.seconds)
+            if recent_count:
+                answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)
+        return answer
+
+    def _find_shard(self, name: str) -> tuple[ShardShare, Shard] | None:
+        """Returns this session's share and its subscription, if the RabbitMQ queue is one of its shards."""
+        subscription = self._subscriptions.by_name.get(name)
+        if not isinstance(subscription, Shard):
+            return None
+        share = self._subscriptions.queues[subscription.events_of].share
+        assert share is not None
+        return share, subscription
