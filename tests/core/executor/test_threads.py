@@ -35,7 +35,7 @@ def test_a_trickle_of_jobs_keeps_only_one_thread_of_a_burst(simulated: Simulated
     assert len(first_threads & later_threads) == 1
 
 
-def test_a_handler_that_runs_one_job_at_a_time_keeps_its_thread(simulated: SimulatedStage) -> None:
+def test_jobs_that_never_overlap_keep_their_thread(simulated: SimulatedStage) -> None:
     simulated.consumer("--queue", "plain", "--queue", "other")
     first_threads = run_burst(simulated, "plain", 1)
     time.sleep(30)

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Final
 
 from postroom.base.system import idle_threads
 
@@ -22,10 +21,6 @@ from .protocol import Work
 from .report import OutcomeReport
 from .scoreboard import Scoreboard
 from .slot import Slot
-
-KEPT_THREADS: Final = 64
-"""Without a limit on threads, a queue takes over another's idle thread only once the executor has this many. With a
-limit it always takes the one that has run last."""
 
 
 class HandlerThread:
@@ -90,10 +85,7 @@ class ThreadPool:
                 thread = idle_thread
                 break
         if thread is None and self._idle:
-            if self._limit is not None:
-                thread = next(reversed(self._idle))
-            elif self._started >= KEPT_THREADS:
-                thread = next(iter(self._idle))
+            thread = next(reversed(self._idle))
         if thread is not None:
             del self._idle[thread]
         elif self._started == self._limit:
@@ -128,20 +120,14 @@ class ThreadPool:
         return self.add(thread)
 
     def _retire(self, expired: OwnThread) -> bool:
-        """Removes a thread that has stayed idle. Returns False if it has just got work, or its queue keeps it."""
+        """Removes a thread that has stayed idle. Returns False if it has just got work."""
         with self.lock:
             thread = next((idle for idle in self._idle if idle.thread is expired), None)
             if thread is None:
                 return False
-            if self._keeps_thread(self._idle[thread]):
-                return False
             del self._idle[thread]
             self._remove(thread)
             return True
-
-    def _keeps_thread(self, queue: "QueueThreads") -> bool:
-        """Returns whether the handler has always had one thread, so that it may rely on objects bound to it."""
-        return self._limit is None and queue.is_serial
 
     def _remove(self, thread: HandlerThread) -> None:
         """Removes the calling thread, which is about to end."""
@@ -154,7 +140,7 @@ class ThreadPool:
         """Returns whether the queue's events may continue on another thread than this one of the pool."""
         if thread is self.main:
             return self._limit != 1 and not queue.is_exclusive
-        return not self._keeps_thread(queue)
+        return True
 
     def replace(self, thread: HandlerThread, queue: "QueueThreads") -> None:
         """Has the queue continue on another thread. The calling ``thread`` ends, unless it is the main one."""
@@ -224,14 +210,6 @@ class QueueThreads:
     def running(self) -> int:
         """How many events are running or about to start."""
         return self._active
-
-    @property
-    def is_serial(self) -> bool:
-        """Whether the handler always runs one event at a time, by its declaration or by default."""
-        concurrency = self._report.runner.options.concurrency
-        if concurrency is None:
-            return self._pool.main is None  # An executor of elastic queues always offers its main thread.
-        return concurrency == 1
 
     def put(self, work: Work) -> None:
         """Queues events to be consumed. For a batch handler they are one batch."""
