@@ -8,7 +8,6 @@ To attach to the core
     ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` with its ``PoolRequest``, or a
     ``PlannedSchedule``. A ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired.
     An erasure has a ``Stage``, and names its jobs by ``job_key``, whose queue may be ``DJANGO_TASKS``.
-    A ``Finding`` is a line of ``postroom doctor``.
     ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
@@ -92,7 +91,6 @@ __all__ = [
     "Erasure",
     "Extension",
     "Figures",
-    "Finding",
     "Handler",
     "HandlerDecorator",
     "InboxStore",
@@ -201,7 +199,6 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from postroom.base.finding import Finding
     from postroom.base.system.threads import ServiceThread, gate
     from postroom.base.text.advice import DeclaredBy, OptionPlace
     from postroom.brokers.base import Broker
@@ -301,7 +298,6 @@ else:
         {
             ".core.executor.main_thread": ("needs_main_thread",),
             ".core.executor.waker": ("Waker", "start_waker"),
-            ".base.finding": ("Finding",),
             ".brokers.lines.closures": ("read_closure",),
             ".core.history.attempt": ("LogLine",),
             ".core.history.store": ("store_of",),

@@ -21,6 +21,7 @@ MAX_OPENS: Final = 10
 def patch(handlers: Any) -> None:
     """Replaces ``emit`` of the rotating handlers in the module ``logging.handlers``."""
     emit_alone = handlers.BaseRotatingHandler.emit
+    renaming_classes = (handlers.RotatingFileHandler, handlers.TimedRotatingFileHandler)
 
     def emit(handler: Any, record: logging.LogRecord) -> None:
         if "a" not in handler.mode:  # It never rotates by itself, and opening its file again would empty it.
@@ -29,8 +30,10 @@ def patch(handlers: Any) -> None:
         try:
             if time.monotonic() < handler._postroom_next_check and not handler.shouldRollover(record):
                 logging.FileHandler.emit(handler, record)
-            else:
-                _emit_locked(handler, record)
+                return
+            _emit_locked(handler, record)
+            if handler.rotator is None and type(handler) in renaming_classes:
+                handler._postroom_next_check = time.monotonic() + CHECK_INTERVAL
         except Exception:  # noqa: BLE001 - Logging reports its own errors, and raises none.
             handler.handleError(record)
 
@@ -45,8 +48,6 @@ def _emit_locked(handler: Any, record: logging.LogRecord) -> None:
             _rotate(handler, record)
             _lock_current_file(handler, fcntl.LOCK_SH)
         logging.FileHandler.emit(handler, record)
-        if handler.rotator is None and type(handler).__module__ == "logging.handlers":
-            handler._postroom_next_check = time.monotonic() + CHECK_INTERVAL
     finally:
         if handler.stream is not None:
             _flock(handler.stream, fcntl.LOCK_UN)
