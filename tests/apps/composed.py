@@ -51,6 +51,7 @@ def hang(number: int, key: str = "ada") -> int:
 
 def crash(number: int, key: str = "ada") -> int:
     note("begin", n=number, queue=current_event().queue)
+    time.sleep(0.5)  # A crash counts only if the job ran alone, so the calling flow must have been suspended.
     os.kill(os.getpid(), signal.SIGSEGV)
     return number
 

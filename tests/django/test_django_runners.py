@@ -20,8 +20,8 @@ EAGER_RUNNER = "django test --testrunner=postroom.testing.django.EagerRunner"
 PYTEST = "pytest -p pytest_django.plugin -p postroom.testing.plugin"
 
 
-def run_suite(folder: Path, tests: str, command: str) -> str:
-    """Runs a suite that must pass, and returns its output."""
+def run_suite(folder: Path, tests: str, command: str) -> None:
+    """Runs a suite that must pass."""
     (folder / "settings.py").write_text(SETTINGS)
     (folder / "test_shop.py").write_text(tests)
     env = {name: value for name, value in os.environ.items() if not name.startswith(("POSTROOM", "PYTEST"))}
@@ -32,7 +32,6 @@ def run_suite(folder: Path, tests: str, command: str) -> str:
     assert result.returncode == 0, output
     assert " passed" in output or "\nOK" in output, output
     assert not (folder / "real.db").exists()
-    return output
 
 
 COMMANDS = """
@@ -121,7 +120,10 @@ class TestEager(Base):
             transaction.set_rollback(True)
         with cls.captureOnCommitCallbacks(execute=True):
             transaction.on_commit(lambda: create.enqueue("callback"))
-        transaction.on_commit(lambda: 1 / 0)
+        with TestCase().assertRaises(ZeroDivisionError):
+            transaction.on_commit(lambda: 1 / 0)
+        with TestCase().assertLogs("postroom", "ERROR"):
+            transaction.on_commit(lambda: 1 / 0, robust=True)
 
     def test_first(self):
         create.enqueue("test")
@@ -156,6 +158,4 @@ class TestLazy(PostroomMixin, TestCase):
     ],
 )
 def test_an_eager_suite_runs_the_jobs_of_its_classes(tmp_path: Path, command: str, base: str) -> None:
-    output = run_suite(tmp_path, CLASSES.replace("BASE", base), command)
-    assert "ZeroDivisionError" in output
-    assert "A job failed" not in output
+    run_suite(tmp_path, CLASSES.replace("BASE", base), command)

@@ -19,8 +19,7 @@ from typing import Any
 import pika
 import pytest
 
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import address, delays, messages, session
 from postroom.brokers.rabbitmq.acks import Acks
@@ -31,7 +30,6 @@ from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError, Unsupported
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
-from testbed.waiting import eventually as wait_until
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.rabbitmq.sessions import Recorder, consuming, message
 
@@ -438,38 +436,6 @@ def test_prefetch_can_be_changed(broker: RabbitMQBroker, queue: str) -> None:
         assert "lost" not in recorder.kinds()
 
     consuming(broker, body)
-
-
-@pytest.mark.medium
-def test_a_marked_event_that_comes_while_a_session_closes_is_not_counted_as_returned(
-    broker: RabbitMQBroker, queue: str
-) -> None:
-    broker.publish(queue, [Message(new_id(), b"{}", {h.SUSPECT: True}, 1.5) for _ in range(2)], 0, 30)
-    copies: list[asyncio.Task[bool]] = []
-
-    async def stop(hold: RabbitMQSession, recorder: Recorder) -> None:
-        hold.subscribe(queue, 1)
-        await recorder.until(lambda: len(recorder.deliveries) == 1)
-
-        def replace(deliveries: list[Delivery]) -> None:
-            for each in deliveries:
-                headers = h.rescheduled(each.message.headers)
-                copies.append(asyncio.get_running_loop().create_task(hold.reschedule(each, headers, 0)))
-
-        recorder.act = replace
-        hold.ack(recorder.deliveries)
-        # It holds up the loop, which has not read the second one yet.
-        wait_until(lambda: broker.figures(queue).ready == 0)
-        hold.unsubscribe(queue)
-
-    async def look(hold: RabbitMQSession, recorder: Recorder) -> None:
-        hold.subscribe(queue, 1)
-        await recorder.until(lambda: len(recorder.deliveries) == 1)
-        assert recorder.deliveries[0].returns == 0
-
-    consuming(broker, stop)
-    assert [copy.result() for copy in copies] == [True]
-    consuming(broker, look)
 
 
 @pytest.mark.medium

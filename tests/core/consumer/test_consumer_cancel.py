@@ -18,7 +18,7 @@ from tests.core.consumer.stage import Stage
 @pytest.mark.parametrize(("queue", "do"), [("plain", "sleep"), ("threads", "loop"), ("tasks", "sleep")])
 def test_a_running_event_is_cancelled_and_not_tried_again(stage: Stage, queue: str, do: str) -> None:
     (event,) = stage.publish(queue, {"do": do, "n": 1})
-    consumer = stage.consumer("--queue", queue)
+    consumer = stage.consumer("--queue", queue, "--processes", "1", "--threads", "4")
     stage.until(lambda: stage.ns("begin"))
     assert stage.broker.cancel(queue, event, running=True)
     stage.until(lambda: stage.empty(queue))
@@ -27,7 +27,7 @@ def test_a_running_event_is_cancelled_and_not_tried_again(stage: Stage, queue: s
     assert stage.ns("begin") == [1, 2]
     assert stage.dead(queue) == []
     assert f"{queue} {event} dropped: it was cancelled after" in stage.log(consumer)
-    # The one thread of a serial queue can only be replaced together with its process.
+    # In this pool only the serial queue has the main thread, which is replaced together with its process.
     assert len({effect["pid"] for effect in stage.effects("begin")}) == (2 if queue == "plain" else 1)
     assert "killed" not in stage.log(consumer)
     assert not stage.broker.cancel(queue, event, running=True)

@@ -127,16 +127,18 @@ def test_an_outage_loses_no_event_and_does_not_repeat_one_that_finishes(
 ) -> None:
     """Those that go on through it run once; those whose executor dies meanwhile run again."""
     proxy = Proxy(rabbit_node.port)
-    stage.publish("plain", {"do": "gate", "n": "goes on", "gate": "first"}, *({"n": n} for n in range(20)))
-    stage.publish("threads", *({"do": "gate", "n": f"killed {n}", "gate": "second"} for n in range(4)))
-    consumer = stage.consumer("--queue", "plain", "--queue", "threads", POSTROOM_BROKER=proxy.through(stage.url))
-    stage.until(lambda: len(stage.ns("begin")) == 5)
-    threads = next(e["pid"] for e in stage.effects("begin") if str(e["n"]).startswith("killed"))
+    stage.publish("apart", {"do": "gate", "n": "goes on", "gate": "first"}, *({"n": n} for n in range(20)))
+    stage.publish("pairs", *({"do": "gate", "n": f"killed {n}", "gate": "second"} for n in range(4)))
+    consumer = stage.consumer(
+        "--queue", "apart", "--queue", "pairs", app="tests.apps.pooled", POSTROOM_BROKER=proxy.through(stage.url)
+    )
+    stage.until(lambda: len(stage.ns("begin")) == 3)
+    doomed = next(e["pid"] for e in stage.effects("begin") if str(e["n"]).startswith("killed"))
     proxy.hold()
     proxy.cut()
     stage.until(lambda: "the broker is gone" in stage.log(consumer))
-    assert threads in children(consumer.pid)
-    kill(threads)
+    assert doomed in children(consumer.pid)
+    kill(doomed)
     stage.open_gate("first")
     stage.until(lambda: "goes on" in stage.ns())
     proxy.heal()
@@ -147,7 +149,7 @@ def test_an_outage_loses_no_event_and_does_not_repeat_one_that_finishes(
     assert consumer.poll() is None
     assert stage.stop(consumer) == 0
     proxy.close()
-    for queue in ("plain", "threads"):
+    for queue in ("apart", "pairs"):
         assert stage.broker.figures(queue).ready == 0
         assert stage.dead(queue) == []
 

@@ -47,9 +47,9 @@ def test_a_job_that_is_not_thread_safe_gets_a_new_main_thread(simulated: Simulat
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("queue", ["plain", "bound"])
-def test_a_handler_that_relies_on_its_thread_starts_again_and_restarts_no_neighbour(
-    simulated: SimulatedStage, queue: str
+@pytest.mark.parametrize(("queue", "processes"), [("plain", 1), ("bound", 4)])
+def test_only_a_handler_that_relies_on_its_thread_starts_again_and_it_restarts_no_neighbour(
+    simulated: SimulatedStage, queue: str, processes: int
 ) -> None:
     simulated.publish("other", {"do": "gate", "n": "neighbour"})
     simulated.consumer("--queue", queue, "--queue", "other", app=APP)
@@ -58,7 +58,7 @@ def test_a_handler_that_relies_on_its_thread_starts_again_and_restarts_no_neighb
     simulated.open_gate()
     simulated.until(lambda: simulated.ns() == [1, 2, 3, "neighbour"])
     assert simulated.ns("begin").count("neighbour") == 1
-    assert count_processes(simulated) == 4
+    assert count_processes(simulated) == processes
 
 
 @pytest.mark.medium

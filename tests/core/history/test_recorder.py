@@ -208,7 +208,8 @@ def test_wrong_declarations_are_refused(options):
 @pytest.mark.medium
 def test_a_run_that_counts_as_no_attempt_is_recorded_as_interrupted(stage):  # noqa: F811
     (event_id,) = stage.publish("signals", 1)
-    stage.consumer("--queue", "signals", "--threads", "2", app="tests.apps.neighbours")
+    # A queue that is served alone would get the main thread at once.
+    stage.consumer("--queue", "signals", "--queue", "quotes", "--threads", "2", app="tests.apps.neighbours")
     store = store_at(stage)
     stage.until(lambda: store.find(id=event_id, outcome="consumed"))
     recorded = {attempt.outcome: attempt.error for attempt in store.find(id=event_id)}
