@@ -430,10 +430,25 @@ def time_limit(round: Round) -> Findings:
 
 
 def early(round: Round) -> Findings:
-    """A delayed event does not run before it is due."""
+    """A delayed event does not run before it is due, or before one that ``unique_by`` has merged into it."""
     for event in round.events:
-        if event.runs and (ahead := event.publish.at + event.publish.delay - event.runs[0].at) > CLOCKS:
+        if not event.runs:
+            continue
+        due = min(each.publish.at + each.publish.delay for each in (event, *_merged_into(round, event)))
+        if (ahead := due - event.runs[0].at) > CLOCKS:
             yield f"it ran {ahead:.2f} s early", [event]
+
+
+def _merged_into(round: Round, event: Event) -> list[Event]:
+    """Returns the events of the same unique key that never ran, and were published since that key's previous run."""
+    if not event.workload.unique:
+        return []
+    began = event.runs[0].at
+    same = [
+        each for each in round.events if each.workload is event.workload and each.publish.key == event.publish.key
+    ]
+    previous = [each.publish.at for each in same if each.runs and each.runs[0].at < began]
+    return [each for each in same if not each.runs and max(previous, default=0.0) <= each.publish.at < began]
 
 
 def cancel(round: Round) -> Findings:

@@ -1073,6 +1073,11 @@ class TestOtherPromises:
         assert Story().publish("a", delay=2).run("a", 2).broken() == []
         assert Story().publish("a", delay=2).run("a", 1.9).broken() == ["early"]
 
+    @pytest.mark.parametrize(("at", "broken"), [(1.0, []), (0.9, ["early"])])
+    def test_merged_events_run_at_the_earliest_of_their_times(self, at, broken):
+        story = Story(unique=True).publish("a", delay=1).publish("b", at=0.1, delay=5)
+        assert story.run("b", at).broken() == broken
+
     @pytest.mark.medium
     @pytest.mark.parametrize("once", [False, True])
     def test_a_confirmed_cancel_holds(self, once):
