@@ -101,13 +101,14 @@ def quick():
 
 limited = dict(timeout=1, max_attempts=1)
 
-@job(dedicated=True, **limited)
+@job(dedicated=True, concurrency=1, **limited)
 def main_thread(how: str) -> None:
     assert threading.current_thread() is threading.main_thread()
     slow_and_clean_up("main_thread", how)
 
-@job(concurrency=4, **limited)
+@job(dedicated=True, concurrency=4, **limited)
 def other_thread(how: str) -> None:
+    assert threading.current_thread() is not threading.main_thread()
     slow_and_clean_up("other_thread", how)
 
 @job(concurrency=4, **limited)
