@@ -342,7 +342,8 @@ class TableBroker(Broker):
         requested_at: float | None = None,
     ) -> CancelOutcome:
         """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it."""
-        rows = self._rows(self.statements.with_id, queue, event_id)
+        needs_events = requested_at is not None or on_deleted is not ignore_deleted
+        rows = self._rows(self.statements.with_id, queue, event_id) if needs_events else []
         events = [_event_from_row(row).message for *row, _, _ in rows]
         if any(overtakes(event, requested_at) for event in events):
             return CancelOutcome.TOO_LATE
