@@ -21,7 +21,7 @@ import pytest
 
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.rabbitmq import address, delays, messages, session
+from postroom.brokers.rabbitmq import address, delays, messages, session_link
 from postroom.brokers.rabbitmq.acks import Acks
 from postroom.brokers.rabbitmq.amqp import tables
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
@@ -533,7 +533,7 @@ def test_a_pause_reaches_consumers_and_outlasts_them(broker: RabbitMQBroker, que
         await asyncio.to_thread(broker.publish, queue, [message()], 0, 30)
         await recorder.until(lambda: len(recorder.deliveries) == 1)
         await asyncio.to_thread(broker.pause, queue)
-        await recorder.until(lambda: recorder.events == [("paused", queue)], session.POLL_INTERVAL / 2)
+        await recorder.until(lambda: recorder.events == [("paused", queue)], session_link.POLL_INTERVAL / 2)
         await asyncio.to_thread(broker.publish, queue, [message()], 0, 30)
 
     async def second(hold: RabbitMQSession, recorder: Recorder) -> None:
@@ -542,7 +542,7 @@ def test_a_pause_reaches_consumers_and_outlasts_them(broker: RabbitMQBroker, que
         await recorder.until(lambda: recorder.events == [("paused", queue)])
         assert recorder.deliveries == []
         await asyncio.to_thread(broker.resume, queue)
-        await recorder.until(lambda: len(recorder.deliveries) == 1, session.POLL_INTERVAL / 2)
+        await recorder.until(lambda: len(recorder.deliveries) == 1, session_link.POLL_INTERVAL / 2)
         assert recorder.events[-1] == ("resumed", queue)
 
     consuming(broker, first)
