@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
-from msgspec import structs
+from msgspec import json, structs
 
 from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.system import time_of_day
@@ -313,9 +313,9 @@ class RabbitMQBroker(Broker):
 
     def _delete_on_arrival(self, queue: str, event_id: str, requested_at: float) -> None:
         """Has all consumers drop the events with this id that were published until ``requested_at``."""
-        message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, event_id), requested_at)
+        body = json.encode(cancelled_events.CancelledEvent(queue, event_id))
         try:
-            self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
+            self.publish(CANCELLED, [Message(new_id(), body, {}, requested_at)], 0, CANCEL_TIMEOUT)
         except PublishError as error:
             raise BrokerError(f"{queue} {event_id} is not cancelled, and may run: {error}") from error
         self._request(notices.publish_cancelled, queue, event_id, requested_at)
@@ -335,12 +335,7 @@ class RabbitMQBroker(Broker):
 
     def discard_items(self, queue: str, prefix: str) -> None:
         """Records the prefix like the id of a cancelled event, so that consumers delete the items on arrival."""
-        try:
-            message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, prefix), time.time())
-            self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
-        except PublishError as error:
-            raise BrokerError(f"the cancelled steps in {queue} cannot be recorded: {error}") from error
-        self._request(notices.publish_cancelled, queue, prefix, message.published)
+        self._delete_on_arrival(queue, prefix, time.time())
         self._discard_held_items(queue, prefix)
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:

@@ -16,10 +16,9 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.headers import is_continuation
-from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.message import Message
 from postroom.base.wire.step_key import item_prefix_of
-from postroom.base.wire.stream import CANCELLED, STREAM_RETENTION
-from postroom.errors import BrokerError
+from postroom.base.wire.stream import CANCELLED, STREAM_RETENTION, Entry
 
 from . import streams
 from .amqp.connection import NotFound
@@ -30,8 +29,6 @@ from .messages import UndatedMessage
 MAX_REMEMBERED: Final = 100_000
 """How many cancelled events a consumer remembers. Beyond that, the oldest may run. So may an event that was cancelled
 more than 7 days before the consumer started."""
-READ_TIMEOUT: Final = 5.0
-"""Seconds to wait for an entry that is known to exist."""
 MAX_CLOCK_SKEW: Final = 3600.0
 """Seconds by which the clocks of publishers and broker may differ. A reader that starts too late gets nothing."""
 IDLE_TIMEOUT: Final = 0.1
@@ -46,10 +43,6 @@ class CancelledEvent(Struct, frozen=True):
 
 
 _decode = msgspec.json.Decoder(CancelledEvent).decode
-
-
-def entry(event: CancelledEvent, requested_at: float) -> Message:
-    return Message(new_id(), msgspec.json.encode(event), {}, requested_at)
 
 
 class CancelledEvents:
@@ -86,17 +79,15 @@ class CancelledEvents:
                 if newest.message.published > time.time() - STREAM_RETENTION:
                     start = streams.moment(STREAM_RETENTION + MAX_CLOCK_SKEW)
                     browser = await QueueBrowser.on(connection, CANCELLED, streams.PREFETCH, start)
-                    await self._read_until(newest.offset, browser)
+                    last = newest.offset
+                    await streams.read_until(browser, CANCELLED, lambda entry: entry.offset >= last, self._take)
+                    while page := await browser.page(timeout=IDLE_TIMEOUT):
+                        self._take(streams.entries(browser, page))
         except NotFound as error:
             if "inaccessible" in str(error):  # its node is down; else nothing was ever cancelled
                 raise
 
-    async def _read_until(self, offset: int, browser: QueueBrowser) -> None:
-        last_offset = -1
-        while page := await browser.page(timeout=READ_TIMEOUT if last_offset < offset else IDLE_TIMEOUT):
-            for stream_entry in streams.entries(browser, page):
-                last_offset = stream_entry.offset
-                with contextlib.suppress(msgspec.MsgspecError):  # Skip the first entry and those of other programs.
-                    self.add(_decode(stream_entry.message.body), stream_entry.message.published)
-        if last_offset < offset:
-            raise BrokerError(f"RabbitMQ has not handed out the stream {CANCELLED!r} within {READ_TIMEOUT:g} s")
+    def _take(self, page: list[Entry]) -> None:
+        for entry in page:
+            with contextlib.suppress(msgspec.MsgspecError):  # Skip the first entry and those of other programs.
+                self.add(_decode(entry.message.body), entry.message.published)

@@ -9,10 +9,11 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, Protocol
 
 from postroom.base.policy.retry import backoff
-from postroom.base.system.threads import start
+from postroom.base.system.threads import call_into_future, start
 from postroom.errors import BrokerError
 
 from .address import Address, tls_context
@@ -113,20 +114,16 @@ async def _resolve(host: str, port: int) -> list[str]:
     cannot delay an exit."""
     answer: Future[list[Any]] = Future()
     answer.set_running_or_notify_cancel()  # the thread cannot be stopped
-
-    def ask() -> None:
-        try:
-            answer.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        except (OSError, UnicodeError) as error:
-            permanent = isinstance(error, UnicodeError) or error.errno in _NO_SUCH_HOST
-            answer.set_exception(CannotConnect(f"the host's address cannot be found ({error})", permanent=permanent))
-
-    start(ask, "postroom-resolve")
+    look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+    start(partial(call_into_future, answer, look_up), "postroom-resolve")
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):
             address_infos = await asyncio.wrap_future(answer)
     except TimeoutError:
         raise CannotConnect("the name server does not answer", permanent=False) from None
+    except (OSError, UnicodeError) as error:
+        permanent = isinstance(error, UnicodeError) or error.errno in _NO_SUCH_HOST
+        raise CannotConnect(f"the host's address cannot be found ({error})", permanent=permanent) from None
     return list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in address_infos))
 
 

@@ -1,6 +1,5 @@
 """The RabbitMQ checks of ``postroom doctor``, and the warnings about settings that are unsafe in production."""
 
-import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
@@ -23,7 +22,6 @@ from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import QueueBrowser
 from .connecting import CannotConnect, reach
 from .declaring import HOW_TO_REPLACE, Declaration, DeclarationConflict, flush
-from .notices import BLOCKED_CHECK_INTERVAL
 from .sender import BLOCKED
 
 if TYPE_CHECKING:
@@ -212,13 +210,8 @@ async def _has_alarm(connection: AMQPConnection) -> bool:
     this sends a notice about no queue, which consumers ignore."""
     channel = await connection.channel()
     channel.publish(topology.CONTROL, "", b"", content_type="text/plain", type="pause")
-    flushing = asyncio.ensure_future(flush(channel))
-    try:
-        while not connection.blocked and not flushing.done():
-            await asyncio.wait([flushing], timeout=BLOCKED_CHECK_INTERVAL)
-    finally:
-        flushing.cancel()
-        await asyncio.gather(flushing, return_exceptions=True)  # the exchange may be missing or forbidden
+    with suppress(BrokerError):  # the exchange may be missing or forbidden
+        await connection.unless_blocked(flush(channel))
     return connection.blocked
 
 

@@ -17,28 +17,24 @@ import msgspec
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Message, new_id
 from postroom.base.wire.reserved_names import records_starts
+from postroom.base.wire.stream import Entry
 from postroom.errors import BrokerError
 
 from . import topology
-from .amqp.connection import AMQPConnection
+from .amqp.connection import AlarmError, AMQPConnection
 from .browse import STALL_TIMEOUT, QueueBrowser
 from .confirms import ConfirmChannel
 from .connecting import ConnectionFactory
 from .declaring import Declaration, declare_in_turn
 from .declaring import queue as declared
-from .streams import PREFETCH, entries, has_replica
+from .streams import PREFETCH, has_replica, read_until
 
 SHARED_STREAM: Final = "postroom.notes"
 SHARED_BYTES: Final = 4 << 20
 STARTS_BYTES: Final = 16 << 20  # room for some 100,000 entries
 NOTES: Final = "headers"
 STARTS: Final = "note"
-ALARM_INTERVAL: Final = 0.5  # seconds between checks whether an alarm holds up a note
 CACHE_SECONDS: Final = 10.0  # for which the notes stay in memory after the latest read
-
-
-class AlarmError(BrokerError):
-    """RabbitMQ accepts no publishes for now."""
 
 
 class Note(NamedTuple):
@@ -56,13 +52,14 @@ class StreamContents:
         self.notes: dict[str, Note] = {}
         self._starts = bytearray()
 
-    def add(self, offset: int, entry: Message) -> None:
-        self.offset = offset
-        if entry.id == STARTS:
-            self._starts += entry.body
-        elif entry.id == NOTES:
-            with suppress(ValueError, msgspec.ValidationError):  # Other programs may publish anything.
-                self.notes |= msgspec.convert(json.loads(entry.body), dict[str, Note])
+    def add(self, page: list[Entry]) -> None:
+        for entry in page:
+            self.offset = entry.offset
+            if entry.message.id == STARTS:
+                self._starts += entry.message.body
+            elif entry.message.id == NOTES:
+                with suppress(ValueError, msgspec.ValidationError):  # Other programs may publish anything.
+                    self.notes |= msgspec.convert(json.loads(entry.message.body), dict[str, Note])
 
     def has_started(self, message: Message) -> bool:
         return digest(message) in self._starts
@@ -115,22 +112,13 @@ class NoteStream:
     async def _write(self, entry_id: str, body: bytes) -> None:
         """Appends an entry, and waits until RabbitMQ has confirmed it. Raises BrokerError, such as AlarmError."""
         connection = await self._connection()
-        if connection.blocked:
+        if connection.blocked:  # The channel is kept, so that a long alarm does not use them all up.
             raise AlarmError("RabbitMQ has a memory or disk alarm")
-        sending = asyncio.ensure_future(self._send(connection, Message(entry_id, body, {}, time.time())))
         try:
-            while True:
-                done, _ = await asyncio.wait([sending], timeout=ALARM_INTERVAL)
-                if done:
-                    break
-                if connection.blocked:
-                    raise AlarmError("RabbitMQ has a memory or disk alarm")
-            sending.result()
+            await connection.unless_blocked(self._send(connection, Message(entry_id, body, {}, time.time())))
         except BrokerError:
             self._confirms = None  # the stream may have been deleted
             raise
-        finally:
-            sending.cancel()
 
     async def _send(self, connection: AMQPConnection, note: Message) -> None:
         async with self._opening:
@@ -163,14 +151,9 @@ class NoteStream:
         async with await self._connect("notes", has_replica(name)) as connection:
             start = "first" if self._contents.offset is None else self._contents.offset + 1
             browser = await QueueBrowser.on(connection, name, PREFETCH, start)
-            while page := await browser.page(timeout=STALL_TIMEOUT):
-                page_entries = entries(browser, page)
-                for entry in page_entries:
-                    self._contents.add(entry.offset, entry.message)
-                if any(entry.message.id == end_marker for entry in page_entries):
-                    self._read_at = began_at
-                    return
-        raise BrokerError(f"RabbitMQ does not hand out the stream {name!r}: it may have no leader")
+            add = self._contents.add
+            await read_until(browser, name, lambda entry: entry.message.id == end_marker, add, STALL_TIMEOUT)
+            self._read_at = began_at
 
     def _forget(self) -> None:
         self._contents = StreamContents()

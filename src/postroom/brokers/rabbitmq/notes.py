@@ -22,9 +22,9 @@ from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
 from . import adoption, messages
-from .amqp.connection import AMQPConnection, NotPermitted
+from .amqp.connection import AlarmError, AMQPConnection, NotPermitted
 from .connecting import ConnectionFactory, backoffs, log
-from .note_stream import AlarmError, Note, NoteStream, StreamContents, declaration, digest, stream_of
+from .note_stream import Note, NoteStream, StreamContents, declaration, digest, stream_of
 
 TIMEOUT: Final = 10.0  # seconds to read or write notes, which may create the stream
 RELEASE_TIMEOUT: Final = 1.0  # seconds to take a return back, which a shutdown waits for

@@ -23,13 +23,12 @@ from postroom.brokers.questions import (
 from postroom.errors import BrokerError
 
 from . import absences, messages, topology
-from .amqp.connection import AMQPConnection, Channel, ChannelClosed, NotFound, NotPermitted
+from .amqp.connection import BLOCKED_CHECK_INTERVAL, AMQPConnection, Channel, ChannelClosed, NotFound, NotPermitted
 from .amqp.frames import Delivered
 from .browse import QueueBrowser
 from .declaring import exchange, flush
 from .topology import REPLIES
 
-BLOCKED_CHECK_INTERVAL: Final = 0.05  # seconds between checks whether RabbitMQ has blocked the connection
 WHEN_IT_ARRIVES: Final = ""
 """A value of ``CancelQuestion.how`` that tells consumers to delete the event when it is delivered later."""
 

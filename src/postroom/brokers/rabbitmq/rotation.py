@@ -22,7 +22,7 @@ from postroom.brokers.interface.publishing import ValueRefused
 from postroom.errors import BrokerError
 
 from . import messages, readers
-from .amqp.connection import AMQPConnection, NotPermitted
+from .amqp.connection import AlarmError, AMQPConnection, NotPermitted
 from .browse import (
     COPIES_AT_ONCE,
     PAGE_SIZE,
@@ -40,7 +40,6 @@ from .browse import (
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import log
 
-BLOCKED_CHECK_INTERVAL: Final = 0.05
 MAX_RETURNS: Final = 100_000
 """How often an event is returned to a queue without a policy. The queue's own delivery limit is ten times as high."""
 
@@ -109,15 +108,11 @@ class CarefulReader:
             channel = await connection.channel()
             await channel.call("tx_select")
             channel.publish(exchange, queue, b"null")
-            rollback = asyncio.ensure_future(channel.call("tx_rollback"))
-            while not connection.blocked and not rollback.done():
-                await asyncio.wait([rollback], timeout=BLOCKED_CHECK_INTERVAL)
-            if not rollback.done():
-                rollback.cancel()
+            try:
+                await connection.unless_blocked(channel.call("tx_rollback"))
+            except AlarmError:
                 connection.abort("RabbitMQ has an alarm")
                 return "RabbitMQ has an alarm"
-            try:
-                rollback.result()
             except NotPermitted:
                 return f"this account may not write to the exchange {exchange!r}"
         return None

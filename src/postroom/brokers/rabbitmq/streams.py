@@ -10,6 +10,7 @@ Readers depend on this undocumented behaviour:
 
 import asyncio
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
@@ -19,7 +20,6 @@ from postroom.base.wire.stream import Entry, PageCallback, StreamChanged
 from postroom.errors import BrokerError, SettingsError
 
 from . import messages, topology
-from .amqp import frames
 from .amqp.connection import AMQPConnection, NotFound
 from .amqp.frames import Delivered
 from .browse import OFFSET, QueueBrowser, Start
@@ -77,16 +77,25 @@ async def last(connection: AMQPConnection, stream: str) -> Entry:
 async def read_range(connection: AMQPConnection, stream: str, start: Start, last: int, take: PageCallback) -> None:
     """Passes the entries from ``start`` to ``take``, until the chunk with the offset ``last`` has ended."""
     browser = await QueueBrowser.on(connection, stream, PREFETCH, start)
-    offset = -1
-    while offset < last:
-        page = await browser.page(timeout=DELIVERY_TIMEOUT)
-        if not page:
-            raise BrokerError(f"the broker did not deliver the stream {stream!r} within {DELIVERY_TIMEOUT:g} s")
-        page_entries = entries(browser, page)
-        offset = page_entries[-1].offset
-        take(page_entries)
+    await read_until(browser, stream, lambda entry: entry.offset >= last, take)
     if page := await browser.page(timeout=REST_OF_CHUNK_TIMEOUT):
         take(entries(browser, page))
+
+
+async def read_until(
+    browser: QueueBrowser,
+    stream: str,
+    is_last: Callable[[Entry], bool],
+    take: PageCallback,
+    timeout: float = DELIVERY_TIMEOUT,
+) -> None:
+    """Passes pages to ``take`` until one has had the last entry. Raises BrokerError after ``timeout`` without any."""
+    while page := await browser.page(timeout=timeout):
+        page_entries = entries(browser, page)
+        take(page_entries)
+        if any(map(is_last, page_entries)):
+            return
+    raise BrokerError(f"RabbitMQ did not deliver the stream {stream!r} within {timeout:g} s: it may have no leader")
 
 
 class RabbitMQStreamReader:
@@ -175,9 +184,8 @@ class RabbitMQStreamReader:
 
 def entries(browser: QueueBrowser, page: list[Delivered]) -> list[Entry]:
     """Acknowledges a page of deliveries, so that RabbitMQ sends more, and returns them as entries."""
-    channel = browser.channel
     last_tag = page[-1][0]
-    channel.connection.write([frames.ack(channel.number, last_tag, multiple=True)])
+    browser.channel.ack(last_tag, multiple=True)
     return [_entry(delivered) for delivered in page]
 
 

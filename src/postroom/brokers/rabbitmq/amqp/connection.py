@@ -2,8 +2,8 @@
 
 import asyncio
 import socket
-from collections.abc import Callable
-from typing import Any, Final, Self
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Self, TypeVar
 
 from pika import frame, spec
 
@@ -13,6 +13,8 @@ from . import frames
 from .frames import MAX_FRAME_SIZE, ChannelReceiver, Decoder, SocketTransport, ignore
 from .names import Names
 
+T = TypeVar("T")
+
 MAX_CHANNELS: Final = 65_535  # the broker may lower it
 REPLY_TIMEOUT: Final = 10.0  # for each request to the broker
 # Both in heartbeat intervals. RabbitMQ sends twice per interval (https://www.rabbitmq.com/docs/heartbeats).
@@ -20,6 +22,7 @@ MAX_SILENCE: Final = 1.5
 HEARTBEAT_TICK: Final = 0.25
 SLOW_COUNT: Final = 0.2  # seconds beyond a round trip; it is a little less than RabbitMQ waits for a queue
 RECOUNT_TIMEOUT: Final = 2.0  # seconds for which a queue that answers slowly is counted again
+BLOCKED_CHECK_INTERVAL: Final = 0.05  # seconds between checks whether RabbitMQ has blocked the connection
 
 _CAPABILITIES = dict.fromkeys(
     (
@@ -156,6 +159,18 @@ class AMQPConnection:
         await self.put_back(channel)
         return counts
 
+    async def unless_blocked(self, work: Coroutine[Any, Any, T]) -> T:
+        """Returns the result of ``work``. If the connection is blocked first, cancels it and raises AlarmError."""
+        task = asyncio.ensure_future(work)
+        try:
+            while not task.done():
+                if self.blocked:
+                    raise AlarmError("RabbitMQ has a memory or disk alarm")
+                await asyncio.wait([task], timeout=BLOCKED_CHECK_INTERVAL)
+            return task.result()
+        finally:
+            task.cancel()
+
     async def reset(self) -> None:
         """Closes all channels and releases all locks, as closing the connection would. Raises BrokerError if the
         connection cannot be used again."""
@@ -256,6 +271,10 @@ class NotPermitted(ChannelClosed):
 _BY_CODE = {403: NotPermitted, 404: NotFound}
 
 
+class AlarmError(BrokerError):
+    """RabbitMQ accepts no publishes for now."""
+
+
 class RequestTimeout(BrokerError):
     """The broker did not answer a request in time, so its channel was closed or the connection was aborted."""
 
@@ -281,7 +300,7 @@ class Channel(ChannelReceiver):
 
     async def call(self, name: str, **arguments: Any) -> Any:
         """Sends an AMQP method (``queue_declare`` is ``queue.declare``) and returns the reply. Concurrent calls wait
-        for their turn. Raises ChannelClosed, or NoAnswer after a timeout: see ``AMQPConnection``."""
+        for their turn. Raises ChannelClosed, or RequestTimeout after a timeout: see ``AMQPConnection``."""
         group, verb = name.title().split("_")
         request = getattr(getattr(spec, group), verb)(**self.connection.names.request(arguments))
         return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self.call_timeout)
@@ -370,17 +389,13 @@ class Channel(ChannelReceiver):
 
     def publish(self, exchange: str, key: str, body: bytes, *, mandatory: bool = False, **properties: Any) -> None:
         """Publishes without a publisher confirm. RabbitMQ drops an unroutable message unless it is ``mandatory``."""
-        exchange = self.connection.names.full(exchange)
-        method = frame.Method(
-            self.number, spec.Basic.Publish(exchange=exchange, routing_key=key, mandatory=mandatory)
-        ).marshal()
-        pieces = [method]
+        pieces = [frames.publish(self.number, self.connection.names.full(exchange), key, mandatory=mandatory)]
         encoded = b"".join(spec.BasicProperties(**properties).encode())
         frames.add_content(pieces, self.number, encoded, body, self.connection.max_frame - 8)
         self.connection.write(pieces)
 
-    def ack(self, tag: int) -> None:
-        self.connection.write([frames.ack(self.number, tag)])
+    def ack(self, tag: int, *, multiple: bool = False) -> None:
+        self.connection.write([frames.ack(self.number, tag, multiple)])
 
     def reject(self, tag: int) -> None:
         """Rejects one message without requeueing it, so that RabbitMQ dead-letters it."""

@@ -38,7 +38,6 @@ _SETTLE = struct.Struct(">BHIIQBB")  # a whole basic.ack or basic.nack
 _BODY = struct.Struct(">BBHI")  # the end of the frame before it, then a frame
 _TAG = struct.Struct(">Q")
 _END = bytes((END,))
-_MANDATORY = b"\x01"
 _OVERHEAD = FRAME.size + 1  # a frame without its content: the header and the end mark
 PROPERTIES_OVERHEAD: Final = _HEADER.size + 1
 _MIN_DELIVER_SIZE = 4 + 1 + 8 + 1 + 1 + 1  # method; lengths of three texts; tag; redelivered
@@ -51,9 +50,9 @@ _READ_SIZE: Final = 1 << 16
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-def publish(channel: int, exchange: str, key: str) -> bytes:
-    """Encodes a ``basic.publish`` with ``mandatory`` set. ``add_content`` must follow."""
-    arguments = b"".join((b"\0\0", short_text(exchange), short_text(key), _MANDATORY))
+def publish(channel: int, exchange: str, key: str, *, mandatory: bool = True) -> bytes:
+    """Encodes a ``basic.publish``. ``add_content`` must follow."""
+    arguments = b"".join((b"\0\0", short_text(exchange), short_text(key), bytes((mandatory,))))
     return b"".join((_METHOD.pack(METHOD, channel, 4 + len(arguments), PUBLISH), arguments, _END))
 
 
@@ -245,7 +244,7 @@ class Decoder:
 
     def feed(self, data: bytes) -> None:
         """Decodes bytes read from the socket, calls the callbacks, and keeps an incomplete frame for the next call.
-        Raises Malformed, after which the connection must be closed."""
+        Raises MalformedFrame, after which the connection must be closed."""
         if self._rest:
             self._rest += data
             if len(self._rest) < self._needed:
