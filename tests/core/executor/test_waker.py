@@ -9,6 +9,7 @@ from tests.core.consumer.stage import Stage, alive
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a thread waits for")
 
 APP = "tests.apps.blocked"
+THREADS = ("--processes", "1", "--threads", "30")  # In this pool, concurrent jobs never get the main thread.
 # The keys of the application's tables. To import it here would declare its queues for all other tests.
 SOCKETS = [
     *("recv", "recv-timeout", "send", "send-timeout", "connect", "connect-timeout"),
@@ -46,7 +47,7 @@ def assert_interrupted(stage: Stage, ways: list[str], error: str) -> None:
 def test_a_shutdown_interrupts_blocked_jobs(stage: Stage) -> None:
     ways = ["http.client", "send", "run"]
     stage.publish("blocked", *ways)
-    consumer = stage.consumer("--queue", "blocked", "--grace", "0.3", app=APP)
+    consumer = stage.consumer("--queue", "blocked", "--grace", "0.3", *THREADS, app=APP)
     stage.until(lambda: len(stage.ns("begin")) == len(ways) and family(stage, "run"))
     assert stage.stop(consumer) == 0
     assert_interrupted(stage, ways, "ShuttingDown")
@@ -69,7 +70,7 @@ def test_a_shutdown_interrupts_os_system_on_the_main_thread(stage: Stage) -> Non
 )
 def test_a_timeout_interrupts_blocked_jobs(stage: Stage, queue: str, ways: list[str]) -> None:
     stage.publish(queue, *ways)
-    consumer = stage.consumer("--queue", queue, app=APP)
+    consumer = stage.consumer("--queue", queue, *THREADS, app=APP)
     assert_interrupted(stage, ways, "TimeLimitReached")
     # An interrupted main thread is replaced together with its process.
     if queue != "blocked_alone":
@@ -82,7 +83,7 @@ def test_a_timeout_interrupts_blocked_jobs(stage: Stage, queue: str, ways: list[
 @pytest.mark.slow
 def test_a_cancellation_interrupts_only_its_own_job(stage: Stage) -> None:
     cancelled, *_ = stage.publish("blocked", "run", "system", "recv")
-    consumer = stage.consumer("--queue", "blocked", "--grace", "0", app=APP)
+    consumer = stage.consumer("--queue", "blocked", "--grace", "0", *THREADS, app=APP)
     stage.until(lambda: len(stage.ns("begin")) == 3 and family(stage, "run") and family(stage, "system"))
     assert stage.fork("-m", "postroom", "stop", "blocked", cancelled, "--app", APP).wait() == 0
     assert_interrupted(stage, ["run"], "EventCancelled")
@@ -91,7 +92,7 @@ def test_a_cancellation_interrupts_only_its_own_job(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flags", [(), ("--threads", "2", "--processes", "1")], ids=["main thread", "thread"])
+@pytest.mark.parametrize("flags", [(), ("--queue", "forgetful", *THREADS)], ids=["main thread", "thread"])
 def test_what_the_interrupted_call_does_not_use_is_left_alone(stage: Stage, flags: tuple[str, ...]) -> None:
     consumer = stage.consumer("--queue", "careful", *flags, app=APP)
     for step, effect in (("leave", "left"), ("clean", "cleaned"), ("resume", "resumed")):
@@ -115,7 +116,7 @@ def test_a_timeout_interrupts_a_blocked_step_of_an_async_flow(stage: Stage) -> N
 @pytest.mark.slow
 def test_a_job_that_misses_the_exception_does_not_succeed_with_the_empty_answer(stage: Stage) -> None:
     stage.publish("forgetful", "first", "second")
-    stage.consumer("--queue", "forgetful", app=APP)
+    stage.consumer("--queue", "forgetful", *THREADS, app=APP)
     stage.until(lambda: stage.empty("forgetful"))
     assert ["TimeLimitReached" in reason for reason in stage.reasons("forgetful").values()] == [True, True]
 
@@ -133,5 +134,5 @@ def test_a_step_that_misses_the_exception_does_not_checkpoint_the_empty_answer(s
 @pytest.mark.slow
 def test_the_log_says_if_the_system_hides_what_a_blocked_job_waits_for(stage: Stage) -> None:
     stage.publish("forgetful", "first")
-    stage.consumer("--queue", "forgetful", "--kill-after", "2", app="tests.apps.blocked_in_sandbox")
+    stage.consumer("--queue", "forgetful", "--kill-after", "2", *THREADS, app="tests.apps.blocked_in_sandbox")
     stage.until(lambda: "a call that Postroom cannot interrupt on this system" in stage.log())
