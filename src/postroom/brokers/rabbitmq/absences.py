@@ -148,8 +148,8 @@ def owner(name: str) -> str:
 
 def is_optional(name: str) -> bool:
     """Returns whether this is a part that is created on demand, and whose first use is announced."""
-    is_rung = name.startswith(delays.LADDER) and name.removeprefix(delays.LADDER).isdecimal()
-    return is_rung or name.startswith((topology.URGENT, topology.marker(""))) or name.endswith(topology.members(""))
+    prefixes = (topology.URGENT, topology.marker(""))
+    return delays.is_rung(name) or name.startswith(prefixes) or name.endswith(topology.members(""))
 
 
 async def look_up(connection: AMQPConnection, lookup: Lookup) -> set[Resource] | None:

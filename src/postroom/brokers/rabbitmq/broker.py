@@ -7,7 +7,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
@@ -207,7 +207,7 @@ class RabbitMQBroker(Broker):
     def queues_in_use(self, names: Sequence[str]) -> list[str]:
         if listed := self.queues():
             return sorted(set(names).intersection(listed))
-        return self._inspect(names, control.existing, names, may_assume=set(names).__contains__)
+        return list(self._inspect(names, control.consumers, names, may_assume=set(names).__contains__))
 
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         """Returns each queue's metrics, or its error. They come from the management API's samples if ``age`` allows 5
@@ -369,7 +369,7 @@ class RabbitMQBroker(Broker):
         return self._request(dead_letters.sweep, self._reader, queue, judge)
 
     def risk_of_sweeping(self, queue: str) -> str | None:
-        return self._control.run(lambda: self._reader.risk(topology.dead(queue), topology.EXCHANGE))
+        return self._control.run(lambda: self._reader.risk(topology.dead(queue)))
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
         self._request(control.move_out, self._connect, self._reader, queue, receive)
@@ -382,7 +382,9 @@ class RabbitMQBroker(Broker):
 
         yield from diagnose.hosts(self._address)
         names = sorted({*declared, *self.queues()})
-        forms = diagnose.adopted_queues(names, self._request)
+        forms: dict[str, str] = {}
+        with suppress(BrokerError):  # the doctor's next questions will say why
+            self._request(diagnose.adopted_queues, names, forms)
         yield from diagnose.declarations(self._management, list(forms))
         yield from map(diagnose.weaker_promises, forms, forms.values())
         yield from diagnose.leaders(names, self._request)

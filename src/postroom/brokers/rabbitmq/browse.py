@@ -11,10 +11,10 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
-from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.dead_letters import DEAD_SUFFIX, SweepAction
 from postroom.errors import BrokerError
 
-from . import due_times, messages, readers, topology
+from . import due_times, messages, readers
 from .amqp.connection import AMQPConnection, Channel, ChannelClosed
 from .amqp.frames import Delivered
 from .declaring import LOCK_RETRY_INTERVAL, take_lock
@@ -290,7 +290,7 @@ async def lock(connection: AMQPConnection, queue: str, timeout: float | None = N
 
     Returns False if this account may not declare that queue, or if the virtual host has no room for it. Readers then
     still take turns: see ``readers``. Raises QueueLocked if the lock is not free in time."""
-    name = topology.lock_queue(queue)
+    name = f"postroom.sweeping.{queue.removesuffix(DEAD_SUFFIX)}"
     if timeout is None:
         timeout = readers.TIMEOUT
     with suppress(TimeoutError):

@@ -97,29 +97,16 @@ async def _check_main_queue(connection: AMQPConnection, queue: str) -> None:
 async def consumers(connection: AMQPConnection, queues: Sequence[str]) -> dict[str, int]:
     """Returns the number of consumers of each queue that exists and may be counted. That takes one request each."""
     consumer_counts = {}
-    channel = await connection.channel()
     for queue in queues:
-        if not channel.open:  # RabbitMQ closes it when it refuses
-            channel = await connection.channel()
         with suppress(NotPermitted):
-            if (counts := await channel.counts(queue)) is not None:
+            if (counts := await connection.counts(queue)) is not None:
                 consumer_counts[queue] = counts[1]
     return consumer_counts
 
 
-async def existing(connection: AMQPConnection, queues: Sequence[str]) -> list[str]:
-    """Returns those of the queues that exist and may be counted."""
-    names = []
-    for queue in queues:
-        with suppress(NotPermitted):
-            if await connection.find("queue", queue) is not None:
-                names.append(queue)
-    return names
-
-
 def sampled(samples: "Mapping[str, QueueSample]", queue: str, paused: bool) -> Figures | None:
     """Returns the queue's figures from the management API's samples, or None if a sample is missing."""
-    own_samples = {name: samples[name] for name in (topology.dead(queue), *_parts(queue)) if name in samples}
+    own_samples = {name: samples[name] for name in (topology.dead(queue), *topology.parts(queue)) if name in samples}
     if (
         queue not in own_samples
         or topology.dead(queue) not in own_samples
@@ -133,16 +120,10 @@ def sampled(samples: "Mapping[str, QueueSample]", queue: str, paused: bool) -> F
 
 def with_activity(figures: Figures, samples: "Mapping[str, QueueSample]", queue: str) -> Figures:
     """Returns the figures with ``in_hand`` and ``rate``, summed over the queue, its shards and its urgent queues."""
-    own_samples = [samples[name] for name in _parts(queue) if name in samples]
+    own_samples = [samples[name] for name in topology.parts(queue) if name in samples]
     in_hand = [sample.in_hand for sample in own_samples if sample.in_hand is not None]
     rates = [sample.rate for sample in own_samples if sample.rate is not None]
     return structs.replace(figures, in_hand=sum(in_hand) if in_hand else None, rate=sum(rates) if rates else None)
-
-
-def _parts(queue: str) -> list[str]:
-    """Returns the names of all RabbitMQ queues that can hold ready events of ``queue``."""
-    names = [queue, *topology.shards(queue)]
-    return [*names, *map(topology.urgent, names)]
 
 
 def _sum_figures(queue: str, counts: Mapping[str, tuple[int, int]], paused: bool) -> Figures:
@@ -244,4 +225,4 @@ async def move_out(
     for level in range(delays.RUNGS):  # lowest first, or events could move into the queue unseen
         await visit(connection, delays.rung(level), partial(take, partial(due_in, queue, level)))
     await visit_unroutable(connection, reader, partial(take, partial(due_in, queue, -1)))
-    await reader.visit(connection, topology.dead(queue), topology.EXCHANGE, partial(take, lambda _: 0, dead=True))
+    await reader.visit(connection, topology.dead(queue), partial(take, lambda _: 0, dead=True))

@@ -30,7 +30,7 @@ async def sweep(
     end."""
     await topology.declare_exchanges(connection)
     await topology.declare_queue(connection, queue)
-    await _lock(connection, queue)
+    await lock(connection, topology.dead(queue))
     confirms = await ConfirmChannel.on(connection)
     action_counts = dict.fromkeys(SweepAction, 0)
     has_urgent_queue: dict[str, bool] = {}  # by queue or shard: whether it has an urgent queue
@@ -56,7 +56,7 @@ async def sweep(
         action_counts[SweepAction.REQUEUE] += 1
 
     try:
-        await reader.visit(connection, topology.dead(queue), topology.EXCHANGE, decide, requeue)
+        await reader.visit(connection, topology.dead(queue), decide, requeue)
     except readers.QueueLocked:
         raise
     except BrokerError as error:
@@ -71,13 +71,6 @@ async def sweep(
             f" and {action_counts[SweepAction.DROP]} dropped; the others stay"
         ) from error
     return action_counts
-
-
-async def _lock(connection: AMQPConnection, queue: str) -> None:
-    try:
-        await lock(connection, queue)
-    except readers.QueueLocked as error:
-        raise readers.QueueLocked(topology.dead(queue)) from error
 
 
 def with_reason(letter: BrowsedEvent) -> Message:
@@ -96,9 +89,9 @@ async def put_back(
     """Moves the ``events`` that a delivery limit has dead-lettered back to the RabbitMQ queue ``name``, unchanged.
     Returns the events that were not moved, which is all of them if no copies can be published."""
     queue = topology.queue_of(name)
-    if await reader.obstacle(topology.dead(queue), topology.EXCHANGE):
+    if await reader.obstacle(topology.dead(queue)):
         return events
-    await _lock(connection, queue)
+    await lock(connection, topology.dead(queue))
     confirms = await ConfirmChannel.on(connection)
     unmatched = {event.tag: event for event in events}
     originals: dict[tuple[int, str], BrowsedEvent] = {}  # by the delivery tag and id of the dead letter
@@ -117,9 +110,9 @@ async def put_back(
 
     async def publish(letter: BrowsedEvent) -> None:
         event = originals[letter.tag, letter.message.id]
-        await due_times.put_back(confirms, event.message, event.message.headers, name, event.early)
+        await due_times.put_back(confirms, event.message, name, event.early)
 
-    await rotate(connection, topology.dead(queue), topology.EXCHANGE, decide, publish)
+    await rotate(connection, topology.dead(queue), decide, publish)
     return list(unmatched.values())
 
 
@@ -133,7 +126,7 @@ async def purge(connection: AMQPConnection, queue: str) -> int:
     spares the letters that they hold. Raises MissingQueue or QueueLocked."""
     dead = topology.dead(queue)
     await topology.counts(connection, dead)
-    await _lock(connection, queue)
+    await lock(connection, dead)
     await readers.wait_for_turn(connection, dead, time.monotonic() + readers.TIMEOUT)
     async with await connection.channel() as channel:
         return int((await channel.call("queue_purge", queue=dead)).message_count)

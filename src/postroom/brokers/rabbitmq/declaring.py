@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -130,7 +130,7 @@ async def declare_in_turn(connection: AMQPConnection, stream: Declaration) -> No
     with suppress(NotPermitted, TimeoutError):
         entry_count, _ = await connection.counts(stream.name) or (0, 0)
         if not entry_count:
-            await take_lock(connection, lock, STREAM_LOCK_TIMEOUT, on_wait=connection.on_progress)
+            await take_lock(connection, lock, STREAM_LOCK_TIMEOUT)
     try:
         await declare_all(connection, [stream])
     finally:
@@ -140,9 +140,7 @@ async def declare_in_turn(connection: AMQPConnection, stream: Declaration) -> No
                 await channel.call("queue_delete", queue=lock)
 
 
-async def take_lock(
-    connection: AMQPConnection, name: str, timeout: float, on_wait: Callable[[], None] = ignore
-) -> bool:
+async def take_lock(connection: AMQPConnection, name: str, timeout: float) -> bool:
     """Declares an exclusive queue, which serves as a lock until the connection ends or is reset. Returns False if
     this account may not declare it, or if the virtual host has no room for it. Raises TimeoutError if another
     connection keeps it."""
@@ -162,7 +160,7 @@ async def take_lock(
                 raise
             if connection.loop.time() >= deadline:
                 raise TimeoutError from error
-        on_wait()
+        connection.on_progress()
         await asyncio.sleep(LOCK_RETRY_INTERVAL)
 
 
@@ -202,8 +200,6 @@ class QueueLimitReached(BrokerError):
     """The queue ``name`` cannot be created, because the virtual host already has ``limit`` queues."""
 
     def __init__(self, name: str, vhost: str, limit: int) -> None:
-        self.name = name
-        self.limit = limit
         super().__init__(
             f"the queue {name!r} cannot be created, because the virtual host {vhost!r} has reached its limit of"
             f" {limit} queues (max-queues); delete queues that are not needed, or have the limit raised with"

@@ -139,11 +139,10 @@ async def visit_unroutable(
     confirms = await ConfirmChannel.on(connection)
 
     async def requeue(event: BrowsedEvent) -> None:
-        message = event.message
         moment = None if at_once else event.early
-        await due_times.put_back(confirms, message, message.headers, queue_in(event.key), moment)
+        await due_times.put_back(confirms, event.message, queue_in(event.key), moment)
 
-    await reader.visit(connection, delays.UNROUTABLE, delays.UNROUTABLE, judge, requeue)
+    await reader.visit(connection, delays.UNROUTABLE, judge, requeue)
 
 
 async def without_queue(connection: AMQPConnection, reader: CarefulReader) -> dict[str, int]:
@@ -152,7 +151,7 @@ async def without_queue(connection: AMQPConnection, reader: CarefulReader) -> di
     waiting = await delays.count_unroutable(connection)
     if not waiting:
         return {}
-    if await reader.risk(delays.UNROUTABLE, delays.UNROUTABLE):
+    if await reader.risk(delays.UNROUTABLE):
         return {delays.UNROUTABLE: waiting}
     counts: Counter[str] = Counter()
 

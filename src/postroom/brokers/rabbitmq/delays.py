@@ -46,6 +46,10 @@ def rung(level: int) -> str:
     return f"{LADDER}{level:02}"
 
 
+def is_rung(name: str) -> bool:
+    return name.startswith(LADDER) and name.removeprefix(LADDER).isdecimal()
+
+
 def route(queue: str, delay: float) -> tuple[str, str]:
     """Returns the exchange and routing key that deliver an event to ``queue`` after ``delay`` seconds, rounded up.
     Raises Unsupported if the delay is too long."""

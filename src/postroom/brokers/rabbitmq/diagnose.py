@@ -56,23 +56,13 @@ async def _version(host: str, port: int, broker: address.Address) -> str:
         return connection.version
 
 
-def adopted_queues(
-    queues: list[str], run: Callable[[Callable[[AMQPConnection], Awaitable[None]]], None]
-) -> dict[str, str]:
-    """Returns the form of each of the ``queues`` that exists and is adopted. ``run`` calls a function with a
-    connection. After a BrokerError, it returns what it has found so far."""
-    forms = {}
-
-    async def look(connection: AMQPConnection) -> None:
-        for queue in queues:
-            with suppress(DeclarationConflict):
-                exists = await connection.counts(queue) is not None
-                if exists and (form := await topology.check_queue(connection, queue)):
-                    forms[queue] = form
-
-    with suppress(BrokerError):  # the doctor's next questions will say why
-        run(look)
-    return forms
+async def adopted_queues(connection: AMQPConnection, queues: list[str], forms: dict[str, str]) -> None:
+    """Adds the form of each of the ``queues`` that exists and is adopted to ``forms``. Raises BrokerError."""
+    for queue in queues:
+        with suppress(DeclarationConflict):
+            exists = await connection.counts(queue) is not None
+            if exists and (form := await topology.check_queue(connection, queue)):
+                forms[queue] = form
 
 
 def weaker_promises(queue: str, form: str) -> Finding:

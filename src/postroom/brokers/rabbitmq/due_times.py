@@ -11,7 +11,7 @@ import time
 from typing import Final
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.message import Message
 
 from . import delays, messages, topology
 from .confirms import ConfirmChannel
@@ -48,12 +48,10 @@ def if_early(key: bytes, properties: bytes, message: Message) -> float | None:
     return due_time
 
 
-async def put_back(
-    confirms: ConfirmChannel, message: Message, headers: Headers, target: str, moment: float | None
-) -> None:
+async def put_back(confirms: ConfirmChannel, message: Message, target: str, moment: float | None) -> None:
     """Publishes a copy to the RabbitMQ queue ``target``, through the delay queues if it is not due until ``moment``.
     Raises BrokerError."""
     if moment is None or (delay := moment - time.time()) <= 0:
-        await confirms.republish(message, headers, topology.EXCHANGE, target)
+        await confirms.republish(message, message.headers, topology.EXCHANGE, target)
     else:
-        await confirms.republish(message, {**headers, messages.DUE: moment}, *delays.route(target, delay))
+        await confirms.republish(message, {**message.headers, messages.DUE: moment}, *delays.route(target, delay))

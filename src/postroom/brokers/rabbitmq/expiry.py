@@ -8,24 +8,28 @@ such a policy has done: see ``deleted_rung``.
 
 import asyncio
 import random
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Final
 
-from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, SettingsError
 
 from . import delays, deletion, topology
 from .amqp.connection import AMQPConnection, NotPermitted
-from .browse import BrowsedEvent, QueueBrowser
+from .browse import QueueBrowser
 from .connecting import ConnectionFactory, log
 from .declaring import probably_exists, queue
-from .rotation import CarefulReader
+from .rotation import CarefulReader, keep_all
 
 FORMER_NOTES: Final = ("postroom.suspects", "postroom.returns")  # of release 0.10; they hold no events
 MAX_INTERVAL: Final = 86_400.0
 """The most seconds between two renewals by one consumer. The time is random, so that consumers take turns, and so
 that those which never run for a whole day renew too."""
+
+_FAILURE: Final = (
+    'Postroom could not mark %s as in use, and will try again. This matters only if a policy with "expires" deletes '
+    "unused queues. Reason: %s"
+)
 
 
 async def keep_renewing(
@@ -38,81 +42,41 @@ async def keep_renewing(
             async with await connect("renewal") as connection:
                 await _renew(connection, reader, queues())
         except (BrokerError, SettingsError, ValueError) as error:
-            log.warning(
-                "Postroom could not mark its RabbitMQ queues as in use, and will try again. This matters only if a "
-                'policy with "expires" deletes unused queues. Reason: %s',
-                error,
-            )
+            log.warning(_FAILURE, "its RabbitMQ queues", error)
 
 
 async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Collection[str]) -> None:
     """Renews each queue that exists and that this account may read, and deletes the ``FORMER_NOTES``. Raises
     BrokerError."""
-    for level in range(delays.RUNGS):
-        with _logging_failure(connection, delays.rung(level)):
-            await _renew_rung(connection, delays.rung(level))
-    exchanges = {topology.dead(name): topology.EXCHANGE for name in queues}
-    exchanges[delays.UNROUTABLE] = delays.UNROUTABLE
-    for name, exchange in exchanges.items():
-        with _logging_failure(connection, name):
-            await _renew_carefully(connection, reader, name, exchange)
+    for name in (*map(delays.rung, range(delays.RUNGS)), *map(topology.dead, queues), delays.UNROUTABLE):
+        try:
+            with suppress(NotPermitted):
+                await _renew_queue(connection, reader, name)
+        except BrokerError as error:  # It must not stop the renewal of the others.
+            if not connection.alive:
+                raise
+            log.warning(_FAILURE, f"the RabbitMQ queue {name!r}", error)
     for name in FORMER_NOTES:  # A worker that still uses them creates them again.
         with suppress(NotPermitted):
             if await connection.counts(name) is not None:
                 await deletion.delete_stream(connection, name)
 
 
-@contextmanager
-def _logging_failure(connection: AMQPConnection, name: str) -> Iterator[None]:
-    """Keeps the failure of one queue from stopping the renewal of the others."""
-    try:
-        with suppress(NotPermitted):
-            yield
-    except BrokerError as error:
-        if not connection.alive:
-            raise
-        log.warning(
-            "the RabbitMQ queue %r could not be marked as in use, and Postroom will try again. This matters only if "
-            'a policy with "expires" deletes unused queues. Reason: %s',
-            name,
-            error,
-        )
-
-
-async def _renew_rung(connection: AMQPConnection, name: str) -> None:
-    """Renews a delay queue, unless somebody is reading it. Its first event is returned, which is harmless: see
-    ``due_times``."""
-    counts = await connection.counts(name)
-    if counts is None:
-        return
-    _, consumers = counts
-    if not consumers:
-        await _subscribe_briefly(connection, name)
-
-
-async def _renew_carefully(connection: AMQPConnection, reader: CarefulReader, name: str, exchange: str) -> None:
-    """Renews a queue in which a returned event could be deleted (see ``rotation``), unless somebody is reading it or
-    it cannot be read safely."""
+async def _renew_queue(connection: AMQPConnection, reader: CarefulReader, name: str) -> None:
+    """Renews a queue, unless somebody is reading it or it cannot be read safely. Returning the first event of a delay
+    queue is harmless (see ``due_times``), but the other queues could delete it (see ``rotation``)."""
     counts = await connection.counts(name)
     if counts is None:
         return
     ready, consumers = counts
     if consumers:
         return
-    if not ready:
-        await _subscribe_briefly(connection, name)
-    elif await reader.risk(name, exchange) is None:
-        await reader.visit(connection, name, exchange, _keep_the_rest)
-
-
-async def _subscribe_briefly(connection: AMQPConnection, name: str) -> None:
-    browser = await QueueBrowser.on(connection, name, 1)
-    await browser.stop()
-    await browser.channel.close()
-
-
-async def _keep_the_rest(page: list[BrowsedEvent]) -> list[SweepAction]:
-    return []
+    if not ready or delays.is_rung(name):
+        browser = await QueueBrowser.on(connection, name, 1)
+        await browser.stop()
+        await browser.channel.close()
+    elif await reader.risk(name) is None:
+        await reader.visit(connection, name, keep_all)
 
 
 async def deleted_rung(connection: AMQPConnection) -> str | None:

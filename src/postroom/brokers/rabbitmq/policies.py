@@ -200,8 +200,7 @@ def _find_harmful_policies(api: "Management", select: Callable[[Rule, Any, Row],
 def _classify_queues(queues: list[str], rows: Mapping[str, Row]) -> Iterator[tuple[str, str]]:
     """Yields the existing RabbitMQ queues that hold events, each with its key in ``RULES``."""
     for queue in queues:
-        targets = [queue, *topology.shards(queue)]
-        for name in (*targets, *map(topology.urgent, targets)):
+        for name in topology.parts(queue):
             if name in rows:
                 is_own = "x-dead-letter-exchange" in (rows[name].get("arguments") or {})
                 yield name, "queues" if is_own else "adopted queues"

@@ -99,14 +99,14 @@ async def _replace_endangered(
     unreplaced = {event.tag: event for event in events}
 
     async def replace(event: BrowsedEvent) -> None:
-        await due_times.put_back(confirms, event.message, event.message.headers, name, event.early)
+        await due_times.put_back(confirms, event.message, name, event.early)
         browser.ack(event.tag)
         del unreplaced[event.tag]
 
     if endangered := [event for event in events if is_adopted or h.is_suspect(event.message.headers)]:
         confirms = await ConfirmChannel.on(connection)
         with suppress(BrokerError):  # they are then returned
-            if not await reader.obstacle(name, topology.EXCHANGE):
+            if not await reader.obstacle(name):
                 for start in range(0, len(endangered), COPIES_AT_ONCE):
                     await confirmed([replace(event) for event in endangered[start : start + COPIES_AT_ONCE]])
     return list(unreplaced.values())

@@ -21,7 +21,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.publishing import ValueRefused
 from postroom.errors import BrokerError
 
-from . import messages, readers
+from . import delays, messages, readers, topology
 from .amqp.connection import AlarmError, AMQPConnection, NotPermitted
 from .browse import (
     COPIES_AT_ONCE,
@@ -56,12 +56,9 @@ class CarefulReader:
         self._connect = connect
         self._has_limit = has_limit
 
-    async def visit(
-        self, connection: AMQPConnection, queue: str, exchange: str, judge: Judge, copy: Copy | None = None
-    ) -> None:
+    async def visit(self, connection: AMQPConnection, queue: str, judge: Judge, copy: Copy | None = None) -> None:
         """Passes the queue's events to ``judge`` and applies its actions, as ``browse.visit`` does. Unless the queue
-        is known to have no delivery limit, kept events are replaced by copies, which ``exchange`` routes to the
-        queue.
+        is known to have no delivery limit, kept events are replaced by copies.
 
         If no copies can be published, it raises BrokerError when a delivery limit is known. When that is unknown, it
         requeues the events, and logs a warning if any had been delivered before: their delivery count shows only once
@@ -69,9 +66,9 @@ class CarefulReader:
         if not any(await connection.counts(queue) or ()):
             return
         has_limit = await asyncio.to_thread(self._has_limit, queue)
-        obstacle = None if has_limit is False else await self.obstacle(queue, exchange)
+        obstacle = None if has_limit is False else await self.obstacle(queue)
         if has_limit is not False and obstacle is None:
-            await rotate(connection, queue, exchange, judge, copy)
+            await rotate(connection, queue, judge, copy)
             return
         if has_limit:
             raise BrokerError(_describe_risk(queue, obstacle, has_limit=has_limit))
@@ -89,21 +86,22 @@ class CarefulReader:
                 log.warning(
                     "%s (deliveries so far: %d)", _describe_risk(queue, obstacle, has_limit=has_limit), returns + 1
                 )
-        if returns > MAX_RETURNS and not await self.obstacle(queue, exchange):
-            await rotate(connection, queue, exchange, _keep, copy)
+        if returns > MAX_RETURNS and not await self.obstacle(queue):
+            await rotate(connection, queue, keep_all, copy)
 
-    async def risk(self, queue: str, exchange: str) -> str | None:
+    async def risk(self, queue: str) -> str | None:
         """Returns why reading the queue could delete its events, or None if it is harmless."""
         has_limit = await asyncio.to_thread(self._has_limit, queue)
-        obstacle = None if has_limit is False else await self.obstacle(queue, exchange)
+        obstacle = None if has_limit is False else await self.obstacle(queue)
         if obstacle is None:
             return None
         return _describe_risk(queue, obstacle, has_limit=has_limit)
 
-    async def obstacle(self, queue: str, exchange: str) -> str | None:
+    async def obstacle(self, queue: str) -> str | None:
         """Returns why no copies can be published to the queue (an alarm or a missing permission), or None. It tries a
         publish in a transaction that is rolled back, on a separate connection, because an alarm blocks the
         connection."""
+        exchange = _exchange_of(queue)
         async with self._connect() as connection:
             channel = await connection.channel()
             await channel.call("tx_select")
@@ -116,6 +114,10 @@ class CarefulReader:
             except NotPermitted:
                 return f"this account may not write to the exchange {exchange!r}"
         return None
+
+
+def _exchange_of(queue: str) -> str:
+    return delays.UNROUTABLE if queue == delays.UNROUTABLE else topology.EXCHANGE
 
 
 def _describe_risk(queue: str, obstacle: str | None, has_limit: bool | None) -> str:
@@ -131,17 +133,18 @@ def _describe_risk(queue: str, obstacle: str | None, has_limit: bool | None) -> 
     )
 
 
-async def _keep(page: list[BrowsedEvent]) -> list[SweepAction]:
-    return [SweepAction.KEEP] * len(page)
+async def keep_all(page: list[BrowsedEvent]) -> list[SweepAction]:
+    """A judge that keeps every event, and ends a visit as early as it can."""
+    return []
 
 
-async def rotate(connection: AMQPConnection, queue: str, exchange: str, judge: Judge, copy: Copy | None) -> None:
-    """Passes each of the queue's events to ``judge`` once and applies its actions, replacing kept events by copies
-    that ``exchange`` routes back. Waits for other readers first. Raises BrokerError.
+async def rotate(connection: AMQPConnection, queue: str, judge: Judge, copy: Copy | None) -> None:
+    """Passes each of the queue's events to ``judge`` once and applies its actions, replacing kept events by copies.
+    Waits for other readers first. Raises BrokerError.
 
     If ``judge`` or ``copy`` raises, or the caller is cancelled, the remaining events are kept first."""
     deadline = time.monotonic() + readers.TIMEOUT
-    rotation = _Rotation(await ConfirmChannel.on(connection), queue, exchange, judge, copy)
+    rotation = _Rotation(await ConfirmChannel.on(connection), queue, judge, copy)
     while ready := await readers.wait_for_turn(connection, queue, deadline):
         if await rotation.attempt(ready):
             return
@@ -151,11 +154,11 @@ async def rotate(connection: AMQPConnection, queue: str, exchange: str, judge: J
 class _Rotation:
     """One pass through a queue."""
 
-    def __init__(self, confirms: ConfirmChannel, queue: str, exchange: str, judge: Judge, copy: Copy | None) -> None:
+    def __init__(self, confirms: ConfirmChannel, queue: str, judge: Judge, copy: Copy | None) -> None:
         self._connection = confirms.channel.connection
         self._confirms = confirms
         self._queue = queue
-        self._exchange = exchange
+        self._exchange = _exchange_of(queue)
         self._judge = judge
         self._copy = copy
         self._error: BaseException | None = None

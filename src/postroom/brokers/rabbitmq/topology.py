@@ -110,14 +110,15 @@ def urgent(target: str) -> str:
     return URGENT + target
 
 
+def parts(queue: str) -> list[str]:
+    """Returns the names of all RabbitMQ queues that can hold ready events of ``queue``."""
+    names = [queue, *shards(queue)]
+    return [*names, *map(urgent, names)]
+
+
 def marker(queue: str) -> str:
     """Returns the name of the exchange that exists while ``queue`` is paused."""
     return f"postroom.paused.{queue}"
-
-
-def lock_queue(queue: str) -> str:
-    """Returns the name of the exclusive queue that serves as the lock for browsing ``queue``."""
-    return f"postroom.sweeping.{queue}"
 
 
 def main_queue(queue: str, *extra: tuple[str, str]) -> Declaration:
