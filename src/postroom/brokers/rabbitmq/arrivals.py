@@ -19,9 +19,7 @@ from .connecting import log
 from .copies import FULL_QUEUE_DELAY, Copies
 from .notes import Notes
 from .session_link import SessionLink
-from .shards import (
-    ConsumedQueue,
-)
+from .shards import ConsumedQueue
 from .subscription import acknowledge
 
 SHARDS_TIMEOUT: Final = 5.0  # seconds that a copy waits for new shards before it is published anyway

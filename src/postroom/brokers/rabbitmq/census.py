@@ -8,7 +8,7 @@ returns, so while a node is down, only the workers that answer are counted.
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Final
 
@@ -42,15 +42,6 @@ class Share(Struct):
 
 
 Answer = dict[str, Share]
-
-
-def answer(body: bytes, count: Callable[[Question], Answer]) -> bytes | None:
-    """Returns a worker's answer if ``body`` is a ``Question``, and otherwise None."""
-    try:
-        question = msgspec.json.decode(body, type=Question)
-    except msgspec.MsgspecError:
-        return None
-    return msgspec.json.encode(count(question))
 
 
 def is_doubtful(consumer_count: int, address: Address) -> bool:

@@ -12,9 +12,7 @@ from postroom.brokers.session import Delivery
 from . import topology
 from .dropped_letters import DroppedLetters
 from .session_link import SessionLink
-from .shards import (
-    ConsumedQueue,
-)
+from .shards import ConsumedQueue
 
 FULL_QUEUE_DELAY: Final = 1.0  # seconds by which a copy is delayed if its queue is full
 

@@ -64,12 +64,6 @@ class Predecessors:
         return Counter(key for keys in self.running.values() for key in keys)
 
 
-def decode(body: bytes) -> Offer | None:
-    with suppress(msgspec.MsgspecError):
-        return msgspec.json.decode(body, type=Offer)
-    return None
-
-
 async def send(connect: Callable[[], Awaitable[AMQPConnection]], offer: Offer, reader_count: int) -> bool:
     """Sends the offer to all sessions, and returns whether at least ``reader_count`` of them have confirmed it."""
     with suppress(BrokerError, SettingsError):

@@ -26,15 +26,36 @@ class SessionLink:
         self.name = name
         self.connect = connect
         self.connection: AMQPConnection | None = None
+        self.extra_connections: list[AMQPConnection] = []
         self.republisher = Republisher(lambda: connect(f"{name} retries"), self.warn_once)
         # After a bug in one of these tasks the session may stop receiving, so the consumer ends the process.
         self.background = BackgroundTasks(loop)
         self.absences = absences.Absences(lambda _: None)  # Each connection gets its own.
         self.is_closing = False
         self._loop = loop
+        self._connecting = asyncio.Lock()
         self._counting: Channel | None = None
         self._uncountable: dict[str, float] = {}  # queues that this account may not count, and when to retry
         self._logged: set[str] = set()
+
+    async def connection_for(self, position: int, first: AMQPConnection) -> AMQPConnection:
+        """Returns the connection for the subscription at this position. Subscriptions may use half of a connection's
+        ``channel_max``. Those beyond that get extra connections, whose loss also ends the first."""
+        index = position // max(1, first.max_channels // 2)
+        if index == 0:
+            return first
+        async with self._connecting:
+            while len(self.extra_connections) < index:
+                # The session's own connection counts as number 1.
+                extra = await self.connect(f"{self.name} {len(self.extra_connections) + 2}")
+                extra.isolates_timeouts = True
+                extra.lost.add_done_callback(self._on_extra_lost)
+                self.extra_connections.append(extra)
+        return self.extra_connections[index - 1]
+
+    def _on_extra_lost(self, lost: asyncio.Future[str]) -> None:
+        if self.connection is not None:
+            self.connection.abort(lost.result())
 
     def warn_once(self, reason: str) -> None:
         if reason not in self._logged:
@@ -69,10 +90,9 @@ class SessionLink:
         find = partial(topology.may_use, connection, name)
         return await self.absences.unless_missing(("queue", name), connection, find)
 
-    def announce(self, name: str) -> None:
-        """Tells all workers that this RabbitMQ queue exists."""
-        self.background.start(self.tell_workers(absences.InUse([name])))
+    def tell_workers(self, update: absences.Update) -> None:
+        self.background.start(self._send(update))
 
-    async def tell_workers(self, update: absences.Update) -> None:
+    async def _send(self, update: absences.Update) -> None:
         with suppress(BrokerError, SettingsError):
             await absences.send(await self.republisher.connection(), update)

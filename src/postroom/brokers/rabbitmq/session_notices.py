@@ -12,11 +12,10 @@ from postroom.brokers.session import Listener
 from . import absences, census, notices, offers
 from .cancelled_events import CancelledEvent, CancelledEvents
 from .session_link import SessionLink
-from .shards import (
-    Shard,
-    ShardShare,
-)
+from .shards import Shard, ShardShare
 from .subscriptions import Subscriptions
+
+_decode = msgspec.json.Decoder(census.Question | offers.Offer).decode
 
 
 class SessionNotices:
@@ -54,21 +53,23 @@ class SessionNotices:
             self._link.background.start(self._link.republisher.reply(address, "", reply, "a question to workers"))
 
     def on_absences(self, body: bytes, address: str) -> None:
-        answer = (
-            census.answer(body, self._count_consumers) or self._on_offer(body) or self._link.absences.receive(body)
-        )
+        try:
+            message = _decode(body)
+        except msgspec.MsgspecError:  # It is for ``absences``, or from a later release.
+            answer = self._link.absences.receive(body)
+        else:
+            answer = self._on_offer(message) if isinstance(message, offers.Offer) else self._count_consumers(message)
         if answer is not None and address:
             self._link.background.start(self._link.republisher.reply(address, "", Reply({}, answer), "a lookup"))
 
-    def _on_offer(self, body: bytes) -> bytes | None:
-        """Handles the message if it is an offer of one of this session's shards, and returns any confirmation."""
-        offer = offers.decode(body)
-        if offer is None or not (found := self._find_shard(offer.shard)):
+    def _on_offer(self, offer: offers.Offer) -> bytes | None:
+        """Handles the offer if it is of one of this session's shards, and returns any confirmation."""
+        if not (found := self._find_shard(offer.shard)):
             return None
         share, shard = found
         return b"{}" if share.receive(shard, offer) else None
 
-    def _count_consumers(self, question: census.Question) -> census.Answer:
+    def _count_consumers(self, question: census.Question) -> bytes:
         """Returns this session's part of the consumers of those of the queues on which it has had any recently."""
         now = asyncio.get_running_loop().time()
         answer = {}
@@ -77,7 +78,7 @@ class SessionNotices:
             recent_count = window.count_consumers(now - question.seconds)
             if recent_count:
                 answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)
-        return answer
+        return msgspec.json.encode(answer)
 
     def _find_shard(self, name: str) -> tuple[ShardShare, Shard] | None:
         """Returns this session's share and its subscription, if the RabbitMQ queue is one of its shards."""

@@ -29,7 +29,7 @@ from postroom.base.wire.message import new_id
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
-from . import delays, offers, topology
+from . import absences, delays, offers, topology
 from .amqp.connection import AMQPConnection, Channel, NotPermitted
 from .amqp.frames import Delivered
 from .connecting import backoffs
@@ -144,7 +144,7 @@ class Shard(RabbitMQSubscription):
         self._end_wait()
 
     def _on_messages(self, channel: Channel, delivered: list[Delivered]) -> None:
-        if channel is not self._channel:
+        if channel is not self.channel:
             return
         self.received = True
         if not self._active and not all(key.endswith(self._urgent_keys) for _, _, _, key, *_ in delivered):
@@ -261,7 +261,7 @@ class Shard(RabbitMQSubscription):
             while not await self._drain(channel, OFFER_INTERVAL):
                 if await self._may_release(channel, handover):
                     await self._offer_until_drained(channel, handover)
-            if channel is self._channel:
+            if channel is self.channel:
                 await self.close()
         finally:
             self._leaving = False
@@ -270,7 +270,7 @@ class Shard(RabbitMQSubscription):
         """Waits until none of the channel's events is running. Returns False if one still is after ``timeout``."""
         loop = channel.connection.loop
         deadline = loop.time() + timeout
-        while channel is self._channel and self._acks.in_hand > len(self._kept):
+        while channel is self.channel and self._acks.in_hand > len(self._kept):
             if loop.time() >= deadline:
                 return False
             await asyncio.sleep(DRAIN_INTERVAL)
@@ -311,7 +311,7 @@ class Shard(RabbitMQSubscription):
             is_drained = await self._drain(channel, OFFER_INTERVAL)
 
     async def _offer(self, channel: Channel, handover: str, *, is_vacant: bool, reader_count: int = 0) -> bool:
-        if channel is not self._channel:  # Its events are forgotten here, but they may still run.
+        if channel is not self.channel:  # Its events are forgotten here, but they may still run.
             return False
         running = {**self.predecessors.running, handover: list(self._find_running().values())}
         link = self._owner.link
@@ -500,7 +500,7 @@ class ShardShare:
             await self._take_up_backlog(connection)
             self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
         self.declared.set()
-        self._owner.link.announce(members)
+        self._owner.link.tell_workers(absences.InUse([members]))
         self._membership = await connection.channel()
         try:
             await self._membership.call("basic_consume", queue=members, consumer_tag=self._owner.link.name)

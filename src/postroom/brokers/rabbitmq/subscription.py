@@ -122,13 +122,13 @@ class RabbitMQSubscription:
         self._align_lock = asyncio.Lock()
         self._declaring_urgent = asyncio.Lock()  # keeps the callers of ``ensure_urgent`` in order
         self._consumers = 0
-        self._ack_sender = AckSender(lambda: self._channel, self._is_lowering_prefetch)
-        self._channel: Channel | None = None
+        self._ack_sender = AckSender(lambda: self.channel, self._is_lowering_prefetch)
+        self.channel: Channel | None = None
         self._may_not_take_urgent = False
         self._clear()
 
     def _clear(self) -> None:
-        self._channel = None
+        self.channel = None
         self.windows.clear()
         self._is_urgent_declared: bool | None = None  # not tried yet
         if self._may_not_take_urgent:
@@ -143,7 +143,7 @@ class RabbitMQSubscription:
 
     def lose(self) -> Channel | None:
         """Invalidates all deliveries. Returns the channel, which the caller must close if it is still open."""
-        channel = self._channel
+        channel = self.channel
         self._clear()
         if self._void is not None:
             self._void.set_result(None)
@@ -159,16 +159,12 @@ class RabbitMQSubscription:
 
     def holds(self, tag: Tag) -> bool:
         """Returns whether the delivery is still in hand, on an open channel."""
-        return tag.channel is self._channel and tag.channel.open and tag.number in self._acks
+        return tag.channel is self.channel and tag.channel.open and tag.number in self._acks
 
     @property
     def is_main(self) -> bool:
         """Whether this consumes the queue itself, and not one of its shards."""
         return self.queue == self.events_of
-
-    @property
-    def channel(self) -> Channel | None:
-        return self._channel
 
     @property
     def should_consume(self) -> bool:
@@ -206,7 +202,7 @@ class RabbitMQSubscription:
         async with self._align_lock:
             while connection.alive and not connection.closing:
                 limit = self._target
-                if self._channel is None:
+                if self.channel is None:
                     if limit is None:
                         return
                     await self._open(connection)
@@ -234,7 +230,7 @@ class RabbitMQSubscription:
         channel.on_messages = lambda delivered: self._on_messages(channel, delivered)
         channel.on_cancelled = lambda: self._on_lost(channel, "RabbitMQ ended the subscription")
         self._clear()
-        self._channel = channel
+        self.channel = channel
 
     async def _declare(self, connection: AMQPConnection) -> None:
         form = await topology.declare_queue(connection, self.queue)
@@ -242,7 +238,7 @@ class RabbitMQSubscription:
         self.windows.update(is_classic=self.form == adoption.CLASSIC)
 
     def _on_lost(self, channel: Channel, why: str) -> None:
-        if channel is self._channel:
+        if channel is self.channel:
             refused = "invalid arg 'x-consumer-timeout'" in why
             self._has_refused_timeout |= refused
             # That refusal is not reported as an outage, because redeliveries after an outage do not count as crashes.
@@ -372,14 +368,14 @@ class RabbitMQSubscription:
             window.remove_consumer(consumer, channel.connection.loop.time())
 
     def _get_channel(self) -> Channel:
-        if self._channel is None:
+        if self.channel is None:
             raise BrokerError("its channel was closed while the worker changed its subscription")
-        return self._channel
+        return self.channel
 
     # Receiving
 
     def _on_messages(self, channel: Channel, delivered: list[Delivered]) -> None:
-        if channel is not self._channel:
+        if channel is not self.channel:
             return
         self._acks.delivered([raw_message[0] for raw_message in delivered])
         deliveries = []
@@ -460,7 +456,7 @@ class RabbitMQSubscription:
 
     def finish(self, tags: Sequence[Tag]) -> None:
         """Acknowledges the deliveries in the next batch. Skips invalid tags, because their ack can lose an event."""
-        channel = self._channel
+        channel = self.channel
         if channel is not None and channel.open:
             numbers = [tag.number for tag in tags if tag.channel is channel]
             now = channel.connection.loop.time()
@@ -473,7 +469,7 @@ class RabbitMQSubscription:
         """Acknowledges a delivery immediately, because its copy is already queued and may run and kill this process.
         As a result, one more ordinary event may arrive before urgent ones. While the prefetch changes, the
         acknowledgement waits for the next batch."""
-        channel = self._channel
+        channel = self.channel
         if channel is None or self._is_replacing_consumers or not self.holds(tag):
             self.finish([tag])
         else:
@@ -531,7 +527,7 @@ class RabbitMQSubscription:
 
     async def close(self) -> None:
         """Sends all acknowledgements and closes the channel, which requeues the other deliveries."""
-        channel = self._channel
+        channel = self.channel
         if channel is None or not channel.open:
             return
         self._ack_sender.write(channel, float("inf"))

@@ -15,7 +15,6 @@ from .amqp.connection import AMQPConnection, Channel, RequestTimeout
 from .arrivals import Arrivals
 from .connecting import log
 from .declaring import DeclarationConflict
-from .extra_connections import ExtraConnections
 from .notes import Notes
 from .session_link import POLL_INTERVAL, SessionLink
 from .shards import (
@@ -53,7 +52,6 @@ class Subscriptions:
         self.notes = notes
         self.queues = queues
         self.by_name: dict[str, RabbitMQSubscription] = {}
-        self.extra_connections = ExtraConnections(link.name, link.connect, self._on_extra_lost)
         self._subscribing = asyncio.Semaphore(MAX_SUBSCRIBING)
         self._subscribing_keyed = asyncio.Semaphore(MAX_SUBSCRIBING_KEYED)
 
@@ -127,15 +125,13 @@ class Subscriptions:
             async with self._semaphore_for(subscription) if subscription.channel is None else nullcontext():
                 if not connection.alive:
                     raise BrokerError(f"the connection to RabbitMQ is gone: {connection.lost.result()}")
-                subscription_connection = await self.extra_connections.for_subscription(
-                    subscription.position, connection
-                )
+                subscription_connection = await self.link.connection_for(subscription.position, connection)
                 if fresh and subscription.is_main:
                     await self._ask_paused(subscription, subscription_connection)
                 await subscription.align(subscription_connection)
         except (BrokerError, SettingsError) as error:
             if isinstance(error, DeclarationConflict):
-                self.link.background.start(self.link.tell_workers(absences.Conflict(subscription.events_of)))
+                self.link.tell_workers(absences.Conflict(subscription.events_of))
             if isinstance(error, RequestTimeout):
                 if subscription.channel is not None and subscription.channel.open:  # its deliveries stay valid
                     self.link.warn_once(f"the queue {subscription.queue!r} cannot be checked: {error}")
@@ -173,15 +169,12 @@ class Subscriptions:
     def lose_all(self) -> None:
         """Aborts the extra connections, and invalidates all subscriptions and their deliveries, after the first
         connection has ended."""
-        self.extra_connections.abort("the worker's first connection was lost")
+        while self.link.extra_connections:
+            self.link.extra_connections.pop().abort("the worker's first connection was lost")
         for subscription in self.by_name.values():
             subscription.lose()
             if not subscription.is_main:
                 subscription.wanted = None
-
-    def _on_extra_lost(self, why: str) -> None:
-        if self.link.connection is not None:
-            self.link.connection.abort(why)
 
     def taken_back(self, subscription: RabbitMQSubscription, channel: Channel, why: str) -> None:
         """Handles a subscription that has ended although its connection works: logs ``why``, tells the listener,
