@@ -62,6 +62,10 @@ class Arrivals:
     def has_undelivered(self) -> bool:
         return bool(self._undelivered)
 
+    async def wait_for_undelivered(self, timeout: float) -> None:
+        if self._undelivered:
+            await asyncio.wait(self._undelivered, timeout=timeout)
+
     def _without_cancelled(self, deliveries: list[Delivery]) -> list[Delivery]:
         """Deletes the events that were cancelled, and returns the others. A flow's step and a task of Celery are
         returned as events that have ended, because only their contents say who waits for them."""
