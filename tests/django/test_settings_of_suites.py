@@ -36,7 +36,8 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memor
 POSTROOM = {"BROKER": os.environ.get("BROKER", "database"), "RELEASE": "project"}
 if "LIVE" in os.environ:
     POSTROOM["LIVE_AUDIENCES"] = "shop.urls.audiences"
-TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": {"max_attempts": 2}}}
+TASK_OPTIONS = {"max_attempts": 2, "queue_per_task": False}
+TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": TASK_OPTIONS}}
 """
 
 URLS = """

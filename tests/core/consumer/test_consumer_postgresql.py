@@ -84,7 +84,8 @@ def test_an_executor_with_another_broker_keeps_its_results_there(stage: Stage, p
     stage.publish("kept", 2)
     stage.until(lambda: len(stage.ns()) > 2 or stage.empty("kept"))
     assert stage.ns() == [1, 2]
-    assert postgres_server.value("SELECT count(*) FROM postroom.results WHERE step = ''", other) == 1
+    count_results = "SELECT count(*) FROM postroom.results WHERE queue = 'kept' AND step = ''"
+    assert postgres_server.value(count_results, other) == 1
     assert "broker settings have changed" in stage.log()
     postgres_server.drop(other)
 
