@@ -24,9 +24,9 @@ assign_queue("awaited")(on_loop)
 @pytest.mark.parametrize(
     ("pool", "flags", "warning"),
     [
-        (True, [], "up to 5 jobs of many at a time, but Django's pool for the database 'default' has at most 4"),
+        (True, [], "5 jobs of many, awaited at a time, but Django's pool for the database 'default' has at most 4"),
         ({"min_size": 1, "max_size": 5}, [], None),
-        ({"min_size": 5}, ["--processes=1", "--threads=3"], "up to 6 jobs of many, awaited at a time"),
+        ({"min_size": 3}, ["--processes=1", "--threads=3"], "up to 4 jobs of many, awaited at a time"),
     ],
 )
 def test_only_a_pool_that_is_too_small_gets_a_warning(tmp_path, postgres_server, pool, flags, warning):
