@@ -27,7 +27,7 @@ class Delivery(Struct, eq=False):
     the broker detects those. An event that ``is_duplicate`` must not run, because ``unique_by`` keeps another,
     whose id is ``replaced_by`` if that is known. If the consumer sets ``is_unstarted`` before it settles or returns
     the event, the delivery uses up no rate. ``limits`` replaces the queue's ``Throttle`` if a total or a control
-    applies to the event."""
+    applies to the event. ``keeps_notes`` is false if the broker is known to lose whatever is noted about it."""
 
     queue: str
     message: Message
@@ -39,6 +39,7 @@ class Delivery(Struct, eq=False):
     replaced_by: str = ""
     is_unstarted: bool = False
     limits: LimitedLines | None = None
+    keeps_notes: bool = True
 
 
 class KeyDemand(Struct, frozen=True):
@@ -179,8 +180,8 @@ class Session(ABC):
     @abstractmethod
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
         """Changes an event's headers in place, so that a redelivery has them. Returns False if the connection was
-        lost, or if the broker cannot store them now. A note about an event with a key takes effect before a later
-        ``give_back``, even if it has not been awaited yet."""
+        lost, or if the broker cannot store them now. A note takes effect before a later ``give_back``, even if it
+        has not been awaited yet."""
 
     async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
         """Records that these events of one queue are about to start, so that a redelivery has the header

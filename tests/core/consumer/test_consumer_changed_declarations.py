@@ -217,17 +217,16 @@ def test_two_workers_run_each_job_once_through_every_change_of_keys(real_stage):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("after", [{}, {"limit": 2}])
-@pytest.mark.parametrize(("returns", "is_suspect"), [(1, False), (2, True)])
-def test_a_reload_neither_makes_nor_hides_a_suspect(simulated, after, returns, is_suspect):
-    """Any number of returns by choice counts as one at most: see ``tests/brokers/rabbitmq/test_notes.py``."""
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_reload_neither_makes_nor_hides_a_suspect(simulated, after, has_started):
     release(changing={})
     worker = start_worker(simulated)
     release(changing=after)
     reload(simulated, worker)
     simulated.broker.pause("changing")
     time.sleep(1)
-    publish(simulated, {}, {"n": 1})
-    simulated.broker._queues["changing"].ready[0].returns = returns
+    simulated.publish("changing", {"key": "a", "n": 1}, headers={h.STARTED: True} if has_started else {})
+    simulated.broker._queues["changing"].ready[0].returns = 2
     simulated.broker.resume("changing")
     simulated.until(simulated.ns)
-    assert ("is suspected" in simulated.log()) is is_suspect
+    assert ("is suspected" in simulated.log()) is has_started

@@ -346,9 +346,9 @@ def bury_oversized(message: Message, max_bytes: int, moment: Moment) -> Verdict:
     return make_burial(message.headers, f"it is {size} bytes, the queue's max_bytes is {max_bytes}", "", moment)
 
 
-def mark_suspect(message: Message, delay: float = 0.0) -> RescheduleVerdict:
+def mark_suspect(message: Message) -> RescheduleVerdict:
     """Returns the verdict that marks an event as a suspect, so that it runs in isolation. No attempt is counted."""
-    return RescheduleVerdict(h.rescheduled(message.headers, suspect=True), delay)
+    return RescheduleVerdict(h.rescheduled(message.headers, suspect=True), 0.0)
 
 
 def make_burial(headers: Headers, reason: str, traceback: str, moment: Moment) -> BuryVerdict:

@@ -367,6 +367,6 @@ def needs_worker(headers: Headers) -> bool:
 
 
 def is_suspect(headers: Headers) -> bool:
-    """Returns whether the event is suspected of killing executors: it was redelivered twice without an outcome, or
-    has killed one. If it starts alone and is redelivered again, that counts as a crash."""
+    """Returns whether the event is suspected of killing executors: it has killed one, or its consumer died after
+    its start was noted. If it starts alone and is redelivered again, that counts as a crash."""
     return SUSPECT in headers or (CRASHES in headers and number(headers, CRASHES) > 0)

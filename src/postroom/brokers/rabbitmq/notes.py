@@ -68,6 +68,7 @@ class Notes:
             self._warn(queue, error)
             for delivery in deliveries:
                 _assume_notes(delivery, may_have_started=_is_forbidden(error))
+                delivery.keeps_notes = not _is_forbidden(error)
             return False
         for delivery in deliveries:
             _apply_notes(delivery, contents)
@@ -206,6 +207,7 @@ def _apply_notes(delivery: Delivery, contents: StreamContents) -> None:
     message = delivery.message
     if not delivery.named or isinstance(message, messages.UndatedMessage):  # It differs at each delivery.
         _assume_notes(delivery, may_have_started=False)
+        delivery.keeps_notes = False
         return
     if contents.has_started(message):
         message.headers = message.headers | {h.STARTED: True}

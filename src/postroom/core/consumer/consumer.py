@@ -6,7 +6,6 @@ import logging
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import Any, Final
@@ -63,7 +62,6 @@ from .until_empty import connect_with_timeout, report_slow_import
 
 log = logging.getLogger("postroom")
 
-SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
 MAX_LOGGED_QUEUES: Final = 50
 GC_THRESHOLDS: Final = (10_000, 10, 10)
 BEYOND_GRACE_MESSAGE: Final = (
@@ -311,7 +309,6 @@ class Consumer:
         self, systemd: SystemdNotifier, health: HealthPages, background: BackgroundTasks, *, reload_on_sighup: bool
     ) -> int:
         loop = asyncio.get_running_loop()
-        started_at = time.monotonic()
         connect_task = loop.create_task(self._connect())
         if not await self._stop.wait_unless_stopped(connect_task):
             connect_task.cancel()
@@ -319,9 +316,6 @@ class Consumer:
         connect_task.result()
         self._keep_history(self._initial_queues)
         self._pools.start(self._first_executor, self._declared, self._initial_queues)
-        if time.monotonic() - started_at > SLOW_CONNECT:
-            for queue in self._queues.values():
-                queue.recovery.note_outage()
         if reload_on_sighup:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
         if self._reload_request.is_set():  # The first executor may have imported the old code.

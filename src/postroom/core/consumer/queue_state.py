@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from itertools import chain
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -23,7 +22,7 @@ from .state.suspects import Suspects
 from .state.timing import Timing
 from .state.waiting_events import WaitingEvents
 
-MAX_PREFETCH_WITH_SUSPECTS: Final = 20
+MAX_EXTRA_MARKED: Final = 256  # marked suspects that may wait in addition to the prefetch
 LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events are long
 
 
@@ -150,9 +149,12 @@ class QueueState:
         self.suspects.groups.appendleft(group)
         self.active.add_with_suspects(self)
 
-    def expect_suspect(self) -> None:
-        """Notes that a suspect of this queue is about to need isolation."""
-        self.suspects.is_expected = True
+    def add_marked(self, suspect: InFlightEvent) -> None:
+        """Has a marked suspect wait for its turn in isolation. One that may have killed a consumer goes first."""
+        if h.needs_worker(suspect.delivery.message.headers):
+            self.suspects.marked.appendleft(suspect)
+        else:
+            self.suspects.marked.append(suspect)
         self.active.add_with_suspects(self)
 
     def withdraw(self, predicate: Callable[[InFlightEvent], bool] = lambda _: True) -> list[InFlightEvent]:
@@ -170,7 +172,7 @@ class QueueState:
 
     def clear(self) -> None:
         self.waiting.withdraw(lambda _: True)
-        self.suspects.groups.clear()
+        self.suspects.withdraw(lambda _: True)
         self.recovery.undecided.clear()
         self.gate.clear()
 
@@ -192,13 +194,13 @@ class QueueState:
 
     @property
     def held_suspects(self) -> int:
-        """How many events wait or run in isolation after a crash. The prefetch grows by as many."""
+        """How many events wait or run in isolation. The prefetch grows by as many."""
         if self.pool is None:
             return 0
         running = self.pool.running_suspects(self)
-        if not running and not self.suspects.groups:
+        if not running and not self.suspects.are_pending:
             return 0
-        return sum(1 for event in chain(running, *self.suspects.groups) if event.crash is not None)
+        return len(running) + sum(map(len, self.suspects.groups)) + min(len(self.suspects.marked), MAX_EXTRA_MARKED)
 
     def room(self, load: int, slots: int) -> int:
         """Returns how many more events to send to an executor that holds ``load`` events of this queue, and runs
@@ -236,8 +238,6 @@ class QueueState:
         else:
             target = self.declaration.prefetch + self.gate.room_for_retries()
         target += self.capacity.with_old_code
-        if self.suspects.are_recent:
-            target = min(target, MAX_PREFETCH_WITH_SUSPECTS)
         if self.declaration.prefetch is None:
             target += self.held_suspects
         return target

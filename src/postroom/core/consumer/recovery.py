@@ -67,10 +67,6 @@ class Recovery(ABC):
 
     # Endings
 
-    def must_mark(self, event: InFlightEvent) -> bool:
-        """Returns whether an unstarted event needs the header of a suspect when it goes back to the broker."""
-        return False
-
     def must_record_ending(self, failed: Failed | None) -> bool:
         """Returns whether only the consumer can tell the extensions of an event that ends with this outcome, or with
         none."""

@@ -178,9 +178,7 @@ class DrainMonitor:
         ]
         if starting_names:
             return DrainPending(f"the handlers of {abbreviate_names(starting_names)} are starting", is_own_work=True)
-        waiting_queues = [
-            queue for queue in queues if queue.waiting or queue.suspects.groups or queue.suspects.is_expected
-        ]
+        waiting_queues = [queue for queue in queues if queue.waiting or queue.suspects.are_pending]
         if waiting_queues:
             names = abbreviate_names([queue.name for queue in waiting_queues])
             can_start = not all(queue.cannot_start for queue in waiting_queues)

@@ -9,47 +9,10 @@ from postroom.brokers.session import Delivery
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.pool.quarantine import Quarantine
 from postroom.core.consumer.recording.log import ConsumerLog
-from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.in_flight import InFlightEvents, PendingCancellation
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 from tests.core.consumer.queue_states import queue_state
-
-
-def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
-    sent_away = []
-
-    async def reschedule(delivery, headers, delay):
-        sent_away.append(delivery.queue)
-        return True
-
-    async def arrive_and_settle():
-        active = ActiveQueues()
-        queues = {name: queue_of(name, active) for name in ("one", "two")}
-        in_flight = InFlightEvents()
-        settlement = Settlement(SimpleNamespace(reschedule=reschedule), in_flight, queues, ConsumerLog())
-        executors = SimpleNamespace(all=[])
-
-        async def arrive(name):
-            quarantine = create_quarantine(executors, queues, active, settlement)
-            quarantine.executors = [
-                SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
-            ]
-            message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
-            quarantine.add_suspect(in_flight.register(Delivery(name, message, 0, 1)))
-
-        await arrive("one")
-        await arrive("two")  # while the first waits for others to go back
-        assert await soon(lambda: queues["one"].suspects.groups and sent_away == ["two"])
-        queues["one"].suspects.groups.clear()
-        executors.all = [SimpleNamespace(is_quarantine=True, workload=SimpleNamespace(events={1: "the first"}))]
-        await arrive("two")  # while the first runs
-        assert await soon(lambda: sent_away == ["two", "two"])
-        executors.all = []
-        await arrive("two")
-        assert await soon(lambda: queues["two"].suspects.groups)
-
-    asyncio.run(arrive_and_settle())
 
 
 def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
@@ -64,7 +27,7 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         event = in_flight.register(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
         quarantine.add_suspect(event)
         settlement.settle_cancellation(event, PendingCancellation(0.0, bury=False))
-        assert await soon(lambda: not queue.suspects.is_expected)
+        assert await soon(lambda: not queue.suspects.marked)
         assert not queue.suspects.groups
 
     asyncio.run(cancel())
@@ -72,7 +35,7 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
 
 def create_quarantine(executors, queues, active, settlement):
     return Quarantine(
-        pool=SimpleNamespace(stopping=False),
+        pool=SimpleNamespace(stopping=False, serves=lambda queue: True),
         members=SimpleNamespace(executors=[]),
         executors=executors,
         queues=queues,

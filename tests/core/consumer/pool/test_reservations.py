@@ -1,5 +1,6 @@
 """A worker's death counts only against a job that was alone in it. The queue ``plain`` allows two crashes."""
 
+import re
 import time
 
 import pytest
@@ -82,6 +83,57 @@ def test_a_job_that_kills_busy_workers_is_buried_on_rabbitmq_too(simulated: Simu
 @on_simulated_rabbitmq
 def test_an_ordered_job_that_kills_busy_workers_is_buried_on_rabbitmq(simulated: SimulatedStage) -> None:
     run_killer_in_busy_workers(simulated, "ordered", "ordered_threads", app="tests.apps.ordered")
+
+
+def run_killer_among_prefetched_jobs(stage, queue, busy_queue, **options):
+    """Each worker holds many jobs of the busy queue that never start."""
+    queues = ("--queue", queue, "--queue", busy_queue)
+    numbers = {}
+    for n in range(60):
+        (job_id,) = stage.publish(busy_queue, {"do": "wait", "seconds": 3, "n": n}, headers={h.KEY: str(n % 30)})
+        numbers[job_id] = n
+    worker = stage.consumer(*queues, **options)
+    wait_for_start(stage, 0)
+    (bad,) = stage.publish(queue, {"do": "kill all", "n": "bad"}, headers={h.KEY: "bad"})
+    deaths = 0
+    while not stage.dead(queue):
+        stage.until(lambda: worker.poll() is not None or stage.dead(queue))  # noqa: B023
+        if worker.poll() is not None:
+            deaths += 1
+            assert deaths <= 5, stage.log()  # Two make it a suspect, one may have company, and two count.
+            worker = stage.consumer(*queues, **options)
+    stage.until(lambda: set(stage.ns()) == set(range(60)), 120)
+    assert stage.reasons(queue) == {bad: REASON}
+    assert not stage.dead(busy_queue)
+    for suspect in re.findall(rf"{busy_queue} (\S+) is suspected", stage.log()):
+        assert stage.ns("begin").count(numbers[suspect]) > 1
+
+
+@pytest.mark.medium
+@under_worker
+def test_jobs_that_only_waited_in_killed_workers_are_no_suspects(simulated: SimulatedStage) -> None:
+    run_killer_among_prefetched_jobs(simulated, "ordered", "ordered_threads", app="tests.apps.ordered")
+
+
+@pytest.mark.medium
+@on_simulated_rabbitmq
+@under_worker
+def test_jobs_that_only_waited_in_killed_workers_are_no_suspects_on_rabbitmq(simulated: SimulatedStage) -> None:
+    run_killer_among_prefetched_jobs(simulated, "ordered", "ordered_threads", app="tests.apps.ordered")
+
+
+@under_worker
+def test_suspects_take_turns_without_being_replaced_by_copies(simulated: SimulatedStage) -> None:
+    """A worker that dies between a copy and the acknowledgement would leave both."""
+    for queue in ("plain", "threads"):
+        simulated.publish(queue, *({"do": "gate", "n": f"{queue}{n}"} for n in range(3)), headers={h.SUSPECT: True})
+    worker = simulated.consumer(*BOTH_QUEUES)
+    time.sleep(10)
+    assert len(simulated.ns("begin")) == 1
+    kill_worker(simulated, worker)
+    simulated.until(lambda: sum(simulated.broker.figures(queue).ready for queue in ("plain", "threads")) == 6)
+    for queue in ("plain", "threads"):
+        assert not any(h.GENERATION in message.headers for message in simulated.broker.peek(queue, 10))
 
 
 @under_both_commands

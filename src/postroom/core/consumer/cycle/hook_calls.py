@@ -37,7 +37,6 @@ class HookCalls:
     """Runs the hooks of burials as background tasks, so that a burial can stop waiting for them."""
 
     def __init__(self, hooks: Hooks | None, tasks: BackgroundTasks) -> None:
-        self.blocked_tasks: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
         self._hooks = hooks
         self._tasks = tasks
 
@@ -49,21 +48,15 @@ class HookCalls:
         hooks, which may keep running. Returns why the recording has failed, or an empty string."""
         if self._hooks is None:
             return ""
-        burial_task = asyncio.current_task()
-        assert burial_task is not None
-        self.blocked_tasks.add(burial_task)
-        try:
-            record_task = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
-            if not record_task.done():
-                return ABOUT_TO_EXIT
-            problem = record_task.result()
-            if problem:
-                return problem
-            if h.UNRECORDED in headers:
-                return ""
-            notify_task = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
-        finally:
-            self.blocked_tasks.discard(burial_task)
+        record_task = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
+        if not record_task.done():
+            return ABOUT_TO_EXIT
+        problem = record_task.result()
+        if problem:
+            return problem
+        if h.UNRECORDED in headers:
+            return ""
+        notify_task = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
         if not notify_task.done():
             reason = ABOUT_TO_EXIT if self._exit_notice.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
             log.warning(
@@ -81,8 +74,6 @@ class HookCalls:
     async def _wait_for_hooks(self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
         """Starts the call, and returns its task when that ends, the timeout passes, or the consumer must exit."""
         task = self._tasks.start(call)
-        self.blocked_tasks.add(task)
-        task.add_done_callback(self.blocked_tasks.discard)
         futures: set[asyncio.Future[Any]] = {task, self._exit_notice}
         await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         return task

@@ -340,42 +340,44 @@ class Settlement:
         """Replaces an event without an id by a copy with an id, which stays the same at every delivery."""
         self._carry_out(event, RescheduleVerdict(event.delivery.message.headers, 0.0))
 
-    def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
-        """Replaces a suspect by a copy with a header that marks it. The copy's redeliveries are counted from zero."""
-        self._queues[event.delivery.queue].suspects.forget(event)
-        self._carry_out(event, policy.mark_suspect(event.delivery.message, delay))
+    def mark_suspect(self, event: InFlightEvent) -> None:
+        """Replaces a suspect about which the broker keeps no notes by a copy with a header that marks it."""
+        self._carry_out(event, policy.mark_suspect(event.delivery.message))
 
     def postpone(self, event: InFlightEvent, delay: float) -> None:
         """Reschedules an unstarted event for ``delay`` seconds later, without counting an attempt."""
-        self.expect_back(delay)
+        self.postponed_until = max(self.postponed_until, time.monotonic() + delay)
         headers = event.delivery.message.headers
         postponements = h.number(headers, h.PUT_OFF) + 1
         self._carry_out(event, RescheduleVerdict(h.rescheduled(headers, put_off=postponements), delay))
 
-    def expect_back(self, delay: float) -> None:
-        """Extends ``postponed_until`` to ``delay`` seconds from now, so that ``--until-empty`` waits for a postponed
-        event."""
-        self.postponed_until = max(self.postponed_until, time.monotonic() + delay)
-
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
-        """Returns unstarted events to the broker. A suspect that need not keep its place is marked, so that any
-        consumer isolates it. An event whose start may have been recorded returns without that record."""
-        unchanged_events = []
+        """Returns unstarted events to the broker. A suspect is marked, so that any consumer isolates it. An event
+        whose start may have been recorded returns without that record."""
+        returning_events = []
         for event in events:
             queue = self._queues[event.delivery.queue]
             queue.gate.note_returned(event)
             if event.is_start_recorded:
                 event.keeps_place = True
                 self._carry_out(event, RescheduleVerdict(h.rescheduled(event.delivery.message.headers), 0.0))
-            elif queue.recovery.must_mark(event):
-                self.mark_suspect(event)
-            else:
-                unchanged_events.append(event)
-        if unchanged_events:
-            for event in unchanged_events:
-                self._in_flight.count_return(event.delivery)
-            self._in_flight.remove(unchanged_events)
-            self._session.give_back([event.delivery for event in unchanged_events])
+                continue
+            if event.is_start_noted or queue.suspects.is_remembered(event):
+                self._note_return(event, queue)
+            returning_events.append(event)
+        if returning_events:
+            self._in_flight.remove(returning_events)
+            self._session.give_back([event.delivery for event in returning_events])
+
+    def _note_return(self, event: InFlightEvent, queue: QueueState) -> None:
+        """Withdraws the event's noted start, and marks the event in place if it is a suspect."""
+        headers = dict(event.delivery.message.headers)
+        if h.SUSPECT in headers or queue.suspects.is_remembered(event):
+            headers[h.SUSPECT] = True
+        if not h.needs_worker(headers):
+            headers.pop(h.NEEDS_WORKER, None)
+        queue.suspects.forget(event)
+        self.tasks.start(self._session.note(event.delivery, headers))
 
     def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
         """Marks the event as settled, and acknowledges, reschedules or buries it as the verdict says. If the event is
@@ -432,6 +434,7 @@ class Settlement:
         delivery.message = structs.replace(delivery.message, headers=headers)
         delivery.returns = 0  # as for a copy
         event.state = InFlightState.WAITING
+        event.is_start_noted = False
         self._get_gate(event).delay_here(event, verdict.delay)
         self.tasks.start(self._session.note(delivery, headers))
 
@@ -536,9 +539,16 @@ class Settlement:
 
     # Background tasks
 
+    async def note_start(self, event: InFlightEvent) -> None:
+        """Records at the broker that a redelivered event is about to start. If this consumer dies, the event becomes
+        a suspect."""
+        event.is_start_noted = True
+        await self._session.note(event.delivery, event.delivery.message.headers | {h.STARTED: True})
+
     async def note_alone(self, event: InFlightEvent) -> None:
         """Records at the broker that a suspect is about to run as the only event. Only then can the suspect be blamed
         if this consumer dies."""
+        event.is_start_noted = True
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
@@ -546,23 +556,10 @@ class Settlement:
     async def note_accompanied(self, event: InFlightEvent) -> None:
         """Records at the broker that other events may run beside a suspect. If this consumer dies, the suspect is not
         blamed, but gets the next one to itself."""
+        event.is_start_noted = True
         delivery = event.delivery
         delivery.message.headers = delivery.message.headers | {h.SUSPECT: True, h.NEEDS_WORKER: delivery.returns + 1}
         await self._session.note(delivery, delivery.message.headers)
-
-    def call_after_pending_tasks(self, callback: Callable[[], None]) -> None:
-        """Calls ``callback`` once the current background tasks are done, not counting those held up by
-        ``on_buried``."""
-        pending_tasks = self.tasks.running.keys() - self._hooks.blocked_tasks
-        if not pending_tasks:
-            callback()
-            return
-
-        async def wait() -> None:
-            await asyncio.wait(pending_tasks)
-            callback()
-
-        self.tasks.start(wait())
 
     async def finish(self, seconds: float) -> None:
         """Waits up to ``seconds`` for the background tasks. The broker redelivers any event that stays unsettled."""

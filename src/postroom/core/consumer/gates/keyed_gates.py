@@ -177,8 +177,6 @@ class KeyedGate(Gate):
         if rules is None:
             return None
         slots = queue.capacity.least_prefetch + queue.held_suspects
-        if queue.suspects.are_recent:
-            return KeyDemand(rules, slots)
         if queue.declaration.prefetch is not None:
             return KeyDemand(rules, queue.capacity.slots, queue.declaration.prefetch, is_strict=True)
         followers = prefetch.follower_count(queue.timing.mean)

@@ -4,8 +4,7 @@ An event becomes such a *suspect* in two ways:
 
 - Several events were running when an executor died. Each of them, or each half of a batch, runs again alone: see
   ``Suspects.groups``.
-- The event was redelivered twice because its consumer died, or it has killed an executor before. Then a header
-  *marks* it.
+- The event's consumer died after its start was noted, or it has killed an executor before. Then a header *marks* it.
 
 The suspects of a dead executor run side by side, each in its own process, so an innocent one is not interrupted
 again. Meanwhile the pool goes on with new events. When a suspect repeats the crash, those of other queues return to
@@ -15,14 +14,11 @@ Just before a marked event starts, the broker records the start. If the event is
 one in the consumer, that counts as a crash: see ``reservations``. A redelivery alone proves nothing: lost connections
 and cancelled subscriptions also return unstarted events.
 
-A consumer holds only one marked event, and starts it only after it has rescheduled the others with a short delay.
+A consumer runs only one marked event at a time. The others wait in it, in ``Suspects.marked``.
 """
 
-import asyncio
-import random
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from functools import partial
 from itertools import chain
 from typing import Final, Protocol
 
@@ -45,9 +41,6 @@ from .reservations import Reservations
 from .suspect_slots import SuspectSlots
 
 IDLE_TIMEOUT: Final = 30.0  # seconds that the last quarantine executor waits for another suspect
-# If the quarantine is busy, a marked event is delayed by a random number of seconds between these two.
-MIN_POSTPONE: Final = 0.1
-MAX_POSTPONE: Final = 2.0
 LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether the limits and the memory let a suspect run
 
 
@@ -172,42 +165,31 @@ class Quarantine:
         return self._queues[event.delivery.queue].recovery.isolates_suspects
 
     def add_suspect(self, event: InFlightEvent) -> None:
-        """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
-        lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
+        """Queues a marked event to run in isolation."""
         queue = self._queues[event.delivery.queue]
         event.crash = None
-        if self._is_free():
-            queue.expect_suspect()
-            # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
-            admit = partial(self._admit_marked_event, event, queue)
-            asyncio.get_running_loop().call_soon(self._settlement.call_after_pending_tasks, admit)
-            return
-        self.open()
-        queue.suspects.note_arrival()
+        queue.add_marked(event)
         self._subscriptions.update_prefetch(queue)
-        delay = random.uniform(MIN_POSTPONE, MAX_POSTPONE)
-        self._settlement.expect_back(delay)
-        if not queue.gate.delay_here(event, delay):
-            self._settlement.mark_suspect(event, delay)
+        self._timers.at("marked", 0.0, self.feed)
 
     def _is_free(self) -> bool:
-        """Returns whether an executor is ready, and this consumer holds no other suspect of any queue."""
+        """Returns whether an executor is ready, and no suspect of any queue runs or is about to."""
         if not self._idle_executors():
             return False
-        if self._active_queues.with_suspects():
+        if any(queue.suspects.groups for queue in self._active_queues.with_suspects()):
             return False
         return not any(executor.is_quarantine and executor.workload.events for executor in self._executors.all)
 
-    def _admit_marked_event(self, event: InFlightEvent, queue: QueueState) -> None:
-        """Puts a marked event in line for the quarantine. The broker must record its start before it runs."""
-        queue.suspects.is_expected = False
-        # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
-        if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
+    def _admit_marked_event(self) -> None:
+        """Puts the next marked event in line, if the quarantine is free. The broker must record its start before it
+        runs. A queue with few of them goes first."""
+        queues = [queue for queue in self._find_queues_with_suspects() if queue.suspects.marked]
+        if not queues or not self._is_free():
             return
-        queues_to_feed = self._settlement.wait_again([event], alone=True)
-        if queues_to_feed:
+        queue = min(queues, key=lambda queue: len(queue.suspects.marked))
+        event = queue.suspects.marked.popleft()
+        if event.state is InFlightState.WAITING and self._settlement.wait_again([event], alone=True):
             self._unrecorded_event = event
-            queue.feed()
 
     # Running them
 
@@ -224,7 +206,7 @@ class Quarantine:
         return events
 
     def count_slots(self) -> SuspectSlots:
-        """Counts the suspects of crashes. A marked event takes no slot, because it must not wait in this consumer."""
+        """Counts the suspects of crashes. A marked event takes no slot."""
         running_groups = [list(executor.workload.events.values()) for executor in self.executors]
         waiting_groups: list[list[InFlightEvent]] = []
         for queue in self._find_queues_with_suspects():
@@ -245,6 +227,7 @@ class Quarantine:
     def feed(self) -> None:
         """Starts the suspects that the limits allow in idle executors. Starts executors on demand, and ends those
         that are no longer needed."""
+        self._admit_marked_event()
         while not self._is_recording:
             queue = self._choose_next_queue()
             if queue is None:
@@ -254,7 +237,7 @@ class Quarantine:
                 self._grow()
                 break
             self._start_next(queue, idle_executors[0])
-        if any(queue.suspects.groups for queue in self._find_queues_with_suspects()):
+        if self._find_queues_with_suspects():
             self.open()
             self._timers.at("limits", LIMITS_INTERVAL, self.feed)
             return
@@ -337,7 +320,7 @@ class Quarantine:
 
     def reopen(self, delay: float) -> None:
         """Replaces a dead executor after ``delay`` seconds, if suspects are waiting."""
-        if any(queue.suspects.groups for queue in self._find_queues_with_suspects()):
+        if self._find_queues_with_suspects():
             self._timers.at("open", delay, self.feed)
 
     def _end_idle_executors(self) -> None:

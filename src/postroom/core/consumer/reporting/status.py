@@ -369,7 +369,7 @@ class StatusReporter:
         return ""
 
     def _count_held_events(self, queue: QueueState) -> int:
-        return len(queue.waiting) + self._executors.load(queue.name)
+        return len(queue.waiting) + queue.suspects.count + self._executors.load(queue.name)
 
 
 def _seconds_since(moment: float | None, now: float) -> float | None:

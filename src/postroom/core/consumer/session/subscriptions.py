@@ -93,8 +93,7 @@ class Subscriptions:
         gate.demand = demand
         self._session.subscribe(queue.name, target, demand, beyond=queue.extra_urgent_prefetch)
         self._session.set_slots(queue.name, slots, is_estimate=is_estimate)
-        # A suspect would return as a copy, at the end of its queue.
-        if queue.waiting and gate.may_have_surplus(target, current_prefetch) and not queue.suspects.are_recent:
+        if queue.waiting and gate.may_have_surplus(target, current_prefetch):
             self.share(queue)
 
     # Leaving events to other consumers

@@ -76,6 +76,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
     progress: Progress | None = None
     is_start_recorded: bool = False  # the broker may have recorded its start
     keeps_place: bool = False  # it is rescheduled only to remove that record
+    is_start_noted: bool = False  # a note at the broker casts suspicion on it if this consumer dies
     is_outcome_stale: bool = False  # its run began before the database was rewound, so the outcome does not count
     cut_off_after: float | None = None  # its run time when a shutdown interrupted it
     crash: Crash | None = None  # set while it is a suspect because its executor died in this consumer
@@ -256,7 +257,7 @@ class InFlightEvents:
             self._awaiting_redelivery.pop(identify_event(event.delivery), None)
 
     def count_return(self, delivery: Delivery) -> None:
-        """Counts a redelivery that this consumer caused, by returning the event or by losing its connection."""
+        """Counts a redelivery that this consumer caused by losing its connection."""
         key = _make_redelivery_key(delivery)
         self._own_returns[key] = self._own_returns.pop(key, 0) + 1
         if len(self._own_returns) > MAX_REMEMBERED:

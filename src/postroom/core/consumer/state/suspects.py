@@ -1,14 +1,11 @@
 """The events of one queue that may have killed a process, and must therefore run in isolation."""
 
-import math
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from .in_flight import InFlightEvent
 
-RECENT_SECONDS: Final = 30.0
 MAX_REMEMBERED: Final = 1000  # the oldest are forgotten first
 
 
@@ -18,8 +15,7 @@ class Suspects:
 
     def __init__(self) -> None:
         self.groups: deque[list[InFlightEvent]] = deque()  # these wait; each group runs in isolation
-        self.is_expected = False  # a suspect is about to be added to ``groups``
-        self._arrived_at = -math.inf
+        self.marked: deque[InFlightEvent] = deque()  # these wait to join ``groups``, one at a time
         self._ids: dict[str, None] = {}  # the oldest first
 
     def remember(self, event: InFlightEvent) -> None:
@@ -36,21 +32,16 @@ class Suspects:
 
     @property
     def are_pending(self) -> bool:
-        """Whether a suspect waits, or is about to."""
-        return bool(self.groups) or self.is_expected
-
-    def note_arrival(self) -> None:
-        self._arrived_at = time.monotonic()
+        return bool(self.groups or self.marked)
 
     @property
-    def are_recent(self) -> bool:
-        """Whether suspects have arrived recently. The prefetch is then lower, so that a shutdown can return all of
-        them to the broker in time."""
-        return time.monotonic() < self._arrived_at + RECENT_SECONDS
+    def count(self) -> int:
+        return len(self.marked) + sum(map(len, self.groups))
 
     def withdraw(self, predicate: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
         """Removes and returns the waiting suspects that ``predicate`` selects."""
-        selected_events = []
+        selected_events = [event for event in self.marked if predicate(event)]
+        self.marked = deque(event for event in self.marked if not predicate(event))
         remaining_groups: deque[list[InFlightEvent]] = deque()
         for group in self.groups:
             selected_events += [event for event in group if predicate(event)]
