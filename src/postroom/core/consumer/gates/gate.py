@@ -199,7 +199,7 @@ class Gate:
         """Returns the state of the queue's limit and rate, if it has any."""
         return None
 
-    def report_lines(self) -> HeldLines:
+    def report_held(self) -> HeldLines:
         """Counts the events that wait here for their ordering key, unless the broker counts them as waiting."""
         return HeldLines()
 

@@ -340,7 +340,7 @@ class LocalKeys(KeyedGate):
             return queue.capacity.least_prefetch + prefetch.ahead_count(queue.timing.mean) + self.room_for_retries()
         return super().prefetch(undecided_count)
 
-    def report_lines(self) -> HeldLines:
+    def report_held(self) -> HeldLines:
         if self._order is None:
             return HeldLines()
         lengths = self._order.count_by_key()

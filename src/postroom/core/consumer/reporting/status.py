@@ -272,7 +272,7 @@ class StatusReporter:
             traits=queue.declaration.traits if bottleneck else None,
             keys=backlog,
             key_means=queue.timing.key_means,
-            lines=queue.gate.report_lines(),
+            lines=queue.gate.report_held(),
             held_for=self._holds.seconds_left(queue),
             old_code=self._reload_state.report(now),
             former_releases=self._releases.former(now),
