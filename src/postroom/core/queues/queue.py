@@ -305,7 +305,8 @@ class Queue(Route[P]):
         retry_for: The seconds after an event's first failure at which its last retry is due. If that fails, the event
             becomes a dead letter. Without ``max_attempts``, the number of attempts is then not limited.
         max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the time limit
-            counts only towards ``max_attempts``.
+            counts only towards ``max_attempts``. An event that kills whole workers kills up to three more than this,
+            and other events may wait while Postroom finds it.
         expires: The seconds after which an event is discarded instead of started or retried. They begin after its
             delay and ``debounce_max``. An ``expires`` of the publish replaces them.
         max_bytes: A larger payload is refused by a publish, and buried if another program has published it. The

@@ -128,7 +128,8 @@ def job(name: Any = None, **options: Any) -> Any:
         retry_rules: Overrides these three options for certain exceptions and their subclasses.
             ``{InvalidAddress: RetryRule(max_attempts=1)}`` makes the job a dead letter at once.
         max_crashes: The job becomes a dead letter after it has crashed this many processes. A kill at the time limit
-            counts only towards ``max_attempts``. The default is 3.
+            counts only towards ``max_attempts``. A job that kills whole workers kills up to three more than this, and
+            other jobs may wait while Postroom finds it. The default is 3.
         timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
             the job, or an async job's task is cancelled. If it does not end, its process is killed, by default 8
             seconds later. The default is 300.
