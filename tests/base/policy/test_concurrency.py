@@ -210,6 +210,15 @@ def test_jobs_that_are_no_quicker_after_a_cut_get_their_slots_back(seconds):
     assert backlog.rule.bottleneck is Bottleneck.CEILING
 
 
+def test_the_cuts_stop_at_a_quarter_until_they_are_judged():
+    backlog = Backlog(64)
+    backlog.run(5, lambda jobs: 0.1)
+    limits = backlog.run(1, lambda jobs: 0.18) + backlog.run(12, lambda jobs: 0.4)
+    assert 48 in limits
+    assert min(limits) == 16
+    assert limits[-1] == 64
+
+
 def test_jobs_get_their_slots_back_each_time_that_they_become_slower():
     backlog = Backlog(64)
     backlog.run(5, lambda jobs: 0.1)
@@ -262,7 +271,7 @@ def late_load(seed, *, workers, scatter, capacity=math.inf, slowdown=1, since=15
 @pytest.mark.parametrize("scatter", [0.05, 0.7])
 @pytest.mark.parametrize("workers", [1, 4])
 def test_workers_keep_their_slots_if_their_partner_is_merely_slower(workers, scatter):
-    loads = [late_load(seed, workers=workers, scatter=scatter, slowdown=3) for seed in range(5)]
+    loads = [late_load(seed, workers=workers, scatter=scatter, slowdown=3) for seed in range(21)]
     assert statistics.median(loads) >= 56 * workers
 
 
