@@ -115,7 +115,6 @@ def test_jobs_that_only_waited_in_killed_workers_are_no_suspects(simulated: Simu
     run_killer_among_prefetched_jobs(simulated, "ordered", "ordered_threads", app="tests.apps.ordered")
 
 
-@pytest.mark.medium
 @on_simulated_rabbitmq
 @under_worker
 def test_jobs_that_only_waited_in_killed_workers_are_no_suspects_on_rabbitmq(simulated: SimulatedStage) -> None:
