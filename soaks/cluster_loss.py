@@ -1,4 +1,4 @@
-"""A cluster of three RabbitMQ nodes on this machine loses one node for good. The other two must do all the work.
+"""A cluster of three RabbitMQ nodes on this machine permanently loses one node. The other two must do all the work.
 
 Each row is a generator, which yields once, at the point where the node is killed. So all rows share one cluster.
 """

@@ -83,7 +83,7 @@ def _with_hub(run: Callable[[], object]) -> Callable[[], None]:
 
 
 _destroying_hub = new_lock()
-"""The end of the program takes this lock for good, because Python crashes if it ends a thread inside ``destroy``."""
+"""Acquired at exit and never released, because Python crashes if it ends a thread inside ``destroy``."""
 
 
 def _renew_hub_lock() -> None:
