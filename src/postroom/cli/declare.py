@@ -8,7 +8,7 @@ from typing import Any
 
 from postroom.base.text.printable import show
 from postroom.base.wire.reserved_names import records_starts
-from postroom.base.wire.stream import CANCELLED, OWNERS
+from postroom.base.wire.stream import CANCELLED, OWNERS, SUBMISSIONS
 from postroom.brokers.base import Broker
 from postroom.core.consumer.recording.metrics_records import METRICS
 from postroom.core.consumer.recoveries.orphans import STREAM as ORPHANS
@@ -57,7 +57,7 @@ def _streams(queues: list[str], broker: Broker) -> Iterator[str]:
         if settings().live_secret is not None:
             yield from (EVENTS, REVOKED, heartbeat.STREAM)
         if not broker.deletes_events:
-            yield from (CANCELLED, AUDIT_STREAM)
+            yield from (CANCELLED, AUDIT_STREAM, SUBMISSIONS)
         if settings().alerts is not None:
             yield ALERTS_STREAM
     if any(map(records_starts, queues or registry.assignments())):

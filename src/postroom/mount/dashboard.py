@@ -83,9 +83,16 @@ class Dashboard:
             csrf_token=_token(secret, secrets.token_hex(8)),
         )
         page = without_project.respond(
-            visitor, request.method, request.base, request.path, request.query, request.body
+            visitor,
+            request.method,
+            request.base,
+            request.path,
+            request.query,
+            request.body,
+            request.headers.get("cookie", ""),
         )
         headers = [*page.items(), *HEADERS]
+        headers += [("Set-Cookie", cookie.OutputString()) for cookie in page.cookies.values()]
         if not request.cookie(COOKIE):
             headers.append(request.set_cookie(COOKIE, secret, f"{request.base}/"))
         return Response(page.status_code, headers, page.content)

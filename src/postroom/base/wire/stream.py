@@ -27,6 +27,9 @@ MAX_STREAM_SIZE = 1_000_000_000
 CANCELLED = "cancelled" + STREAM_SUFFIX
 """The stream that lists cancelled events, on brokers that cannot delete a waiting event."""
 
+SUBMISSIONS = "submissions" + RECENT_SUFFIX
+"""The stream by which web processes recognize a form that is sent twice."""
+
 OWNERS = "owners" + STREAM_SUFFIX
 """The stream that says which project each queue belongs to."""
 

@@ -1,7 +1,5 @@
 """The form that enqueues a job by hand, or runs a finished one again."""
 
-import hashlib
-import secrets
 from typing import Any, Final
 
 from django.http import Http404, HttpRequest, HttpResponse
@@ -16,7 +14,6 @@ from postroom.base.wire.plain_words import in_plain_words
 from postroom.errors import BrokerError, PostroomError, PublishUnknown, WrongPayload
 from postroom.operate.events.enqueue import (
     KeptCall,
-    Submissions,
     describe_enqueue,
     kept_call,
     publish_typed,
@@ -134,24 +131,15 @@ class EnqueueForm:
         return f"the {self._signature.kind} cannot be enqueued: {problem}"
 
     def _enqueue(self) -> str:
-        """Enqueues the job and returns its id. A repeated submission only returns the id that the first has got."""
+        """Enqueues the job and returns its id."""
         route = self._signature.route
         options = self._signature.options
         message = typed_message(route, self._read_payload(), options, self._original)
-        submissions = Submissions(get_monitor().broker)
-        # The form's random token makes the key unique, and keeps anybody from guessing the arguments from it.
-        key = hashlib.sha256(self._request.POST.urlencode().encode()).hexdigest()
-        first_id = submissions.claim(key, message.id)
-        if first_id != message.id:
-            return first_id
         description = safe(describe_enqueue(self._queue, message.id, self._original))
         try:
             publish_typed(route, message, options, self._original)
         except PublishUnknown:
-            record_action(self._request, "publish", self._queue, f"perhaps {description}")
-            raise
-        except Exception:
-            submissions.release(key)
+            record_action(self._request, "publish", self._queue, f"perhaps {description}", job_id=message.id)
             raise
         record_action(self._request, "publish", self._queue, description)
         get_monitor().forget(self._queue)
@@ -204,7 +192,6 @@ class EnqueueForm:
             "removed": sorted(self._kept_arguments.keys() - {field.name for field in self._fields}),
             "problem": safe(problem),
             "reason": self._request.POST.get("reason", ""),
-            "submission": secrets.token_urlsafe(),
         }
         heading = f"Run {name} again" if original else f"Enqueue {name}"
         return render_page(self._request, "enqueue", heading, context, self._queue)

@@ -8,6 +8,7 @@ from typing import Any, Final
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, JsonResponse
 from django.template.loader import render_to_string
+from django.urls import reverse
 from django.views.decorators.cache import never_cache
 from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods
@@ -18,7 +19,8 @@ from postroom.base.text.printable import safe
 from postroom.base.version import VERSION
 from postroom.django import permission
 from postroom.django.permission import View, allowed, visible_to
-from postroom.errors import PostroomError
+from postroom.django.submissions import acts_once, read_notice, show_notice
+from postroom.errors import PostroomError, PublishUnknown
 from postroom.extend import broker
 from postroom.operate.events.audit import Actor, record_change
 
@@ -43,12 +45,21 @@ DEFAULT_CONTEXT: Final = {"section": "", "queue": "", "live": False, "refresh_in
 
 
 def page(*methods: str, permission: Callable[[Any, str], bool] | None = None) -> Callable[[View], View]:
-    """Returns a view decorator that checks permissions and CSRF tokens, disables caching, and turns a PostroomError
-    into an error page with status 503. ``methods`` are allowed besides GET and HEAD. A POST needs the permission to
-    change the queue in its path; if the path names no queue, the view must check that itself. If a
-    ``permission`` is given, every request needs that instead."""
+    """Returns a view decorator that checks permissions and CSRF tokens, disables caching, lets a form act once,
+    and turns a PostroomError into an error page with status 503.
+
+    ``methods`` are allowed besides GET and HEAD. A POST needs the permission to change the queue in its path; if the
+    path names no queue, the view must check that itself. If a ``permission`` is given, every request needs that
+    instead."""
 
     def decorate(view: View) -> View:
+        def run_and_report(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
+            try:
+                return view(request, **arguments)
+            except PublishUnknown as error:  # The action may have happened, so a repeat must not run it.
+                show_notice(request, str(error), is_warning=True)
+                raise
+
         @wraps(view)
         def run_view(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
             if permission is not None:
@@ -59,7 +70,7 @@ def page(*methods: str, permission: Callable[[Any, str], bool] | None = None) ->
             ):
                 raise PermissionDenied
             try:
-                return view(request, **arguments)
+                return acts_once(run_and_report)(request, **arguments)
             except PostroomError as error:
                 context = {"heading": "Not available", "error": str(error)}
                 return HttpResponse(_render(request, "no_answer", context), status=503)
@@ -109,7 +120,7 @@ def render_page(
 
 def _render(request: HttpRequest, name: str, context: dict[str, Any]) -> str:
     template = f"postroom/dashboard/{name}.html"
-    context = {**DEFAULT_CONTEXT, **context, "postroom_version": VERSION}
+    context = {**DEFAULT_CONTEXT, **context, "last_action": read_notice(request), "postroom_version": VERSION}
     if isinstance(request.user, Visitor):
         return render(template, context, request.user)
     return render_to_string(template, context, request)
@@ -146,8 +157,17 @@ def format_reason(reason: str, *, with_payload: bool) -> str:
     return first_line(without_details(reason))
 
 
-def record_action(request: HttpRequest, action: str, queue: str, description: str, *, key: str = "") -> None:
-    """Writes what the user has done to the log and to the audit log, with the form's ``reason``."""
+def job_url(queue: str, job_id: str) -> str:
+    """Returns the address of a job's page, or an empty string if there is no id."""
+    return reverse("postroom:event", args=[queue], query={"id": job_id}) if job_id else ""
+
+
+def record_action(
+    request: HttpRequest, action: str, queue: str, description: str, *, key: str = "", job_id: str = ""
+) -> None:
+    """Writes what the user has done to the log and to the audit log, with the form's ``reason``. The next page says
+    it too, and links to the job ``job_id``."""
+    show_notice(request, f"You have {description}.", job_url(queue, job_id))
     name = str(request.user.get_username())
     # A warning, because Django logs nothing less by default.
     log.warning("dashboard: %s has %s", safe(name), description)

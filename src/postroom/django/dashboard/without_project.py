@@ -16,7 +16,7 @@ from django import template
 from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import PermissionDenied, SuspiciousOperation
-from django.http import Http404, HttpRequest, HttpResponse, QueryDict
+from django.http import Http404, HttpRequest, HttpResponse, QueryDict, parse_cookie
 from django.urls import get_script_prefix, include, path, resolve, set_script_prefix, set_urlconf
 from msgspec import Struct
 
@@ -53,7 +53,9 @@ class Visitor(Struct, frozen=True):
         return self.name
 
 
-def respond(visitor: Visitor, method: str, base: str, subpath: str, query: str, form: bytes) -> HttpResponse:
+def respond(
+    visitor: Visitor, method: str, base: str, subpath: str, query: str, form: bytes, cookies: str
+) -> HttpResponse:
     """Returns the page at the path ``base + subpath``. The caller has checked the CSRF token, and gives each request
     a context of its own. Raises SettingsError."""
     with _lock:
@@ -66,6 +68,7 @@ def respond(visitor: Visitor, method: str, base: str, subpath: str, query: str, 
         request.method = method
         request.path = base + subpath
         request.user = visitor
+        request.COOKIES = parse_cookie(cookies)
         request.GET = QueryDict(query)
         request.POST = QueryDict(form)
         match = resolve(subpath, urls)

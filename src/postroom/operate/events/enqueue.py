@@ -1,7 +1,6 @@
 """Enqueues a job by hand, and runs a finished one again with the arguments that the history has kept."""
 
-from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec import Struct, structs
@@ -14,7 +13,6 @@ from postroom.base.wire.codec import BadBody, parse, parse_exactly, to_json
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.secret import MASK
 from postroom.base.wire.states import EventState
-from postroom.brokers.base import Broker
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.publish.messages import PublishOptions, content_of_json, message_of, nearest_priority
 from postroom.core.publish.publish import delay_in_broker, deliver, surrounded
@@ -23,12 +21,8 @@ from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError
 from postroom.extensions.calls.arguments import Arguments
 from postroom.extensions.calls.definition import JobDefinition
-from postroom.extensions.results.documents import Documents
 
 from .story import EventStory
-
-SUBMISSION_RETENTION: Final = 3600.0
-"""Seconds for which a form that is submitted again enqueues nothing."""
 
 
 class KeptCall(Struct, frozen=True):
@@ -213,23 +207,3 @@ def describe_enqueue(queue: str, job_id: str, original: KeptCall | None = None) 
     if original is None:
         return f"enqueued {job_id} in {queue}"
     return f"run {original.id} of {queue} again, as {job_id}"
-
-
-class Submissions:
-    """Remembers which job a form has enqueued, for all web processes. RabbitMQ has no table for that, so there every
-    submission counts as the first."""
-
-    def __init__(self, broker: Broker) -> None:
-        self._job_ids = None if broker.results is None else Documents(broker.results, "submissions", str)
-
-    def claim(self, key: str, job_id: str) -> str:
-        """Returns the id that the first submission with this key has given. Raises BrokerError."""
-        if self._job_ids is None or self._job_ids.add(key, job_id, SUBMISSION_RETENTION):
-            return job_id
-        return self._job_ids.get(key) or job_id
-
-    def release(self, key: str) -> None:
-        """Lets a submission be repeated whose job was not enqueued, unless the broker is unavailable."""
-        if self._job_ids is not None:
-            with suppress(PostroomError):
-                self._job_ids.delete(key)

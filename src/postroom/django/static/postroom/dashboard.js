@@ -7,6 +7,8 @@ import { updateChildren } from "./update.js";
 const live = document.querySelector("[data-live]");
 const every = 1000 * live?.dataset.live;
 const lost = document.querySelector("[data-lost]");
+const TOKENS = "[name=csrfmiddlewaretoken]";
+let token = document.querySelector(TOKENS)?.value;
 let timer;
 let latest = 0; // numbers the requests, so that a slow answer cannot replace a newer one
 
@@ -26,6 +28,7 @@ async function refresh() {
     const fresh = document.createElement("div");
     fresh.innerHTML = (await response.json()).html;
     if (request !== latest) return;
+    keepToken(fresh);
     const beingRead = tails().filter(isBeingRead);
     updateChildren(live, fresh);
     for (const tail of tails()) if (!beingRead.includes(tail)) tail.scrollTop = tail.scrollHeight;
@@ -37,6 +40,11 @@ async function refresh() {
     lost.textContent = "The connection to the web server was lost, so this page may be out of date.";
   }
   if (!live.querySelector("[data-done]")) timer = setTimeout(refresh, every);
+}
+
+// The server recognizes a repeated form by its token, so an update must not change that.
+function keepToken(fresh) {
+  for (const field of fresh.querySelectorAll(TOKENS)) field.value = token ??= field.value;
 }
 
 // A text with data-tail shows its end as it grows, unless the user has scrolled up or selected a part of it.
@@ -83,13 +91,6 @@ document.addEventListener("keydown", (event) => {
     menu.querySelector("summary").focus();
   }
 });
-
-// A double click must not enqueue two jobs.
-for (const form of document.querySelectorAll("[data-submit-once]")) {
-  const button = form.querySelector("button");
-  form.addEventListener("submit", () => (button.disabled = true));
-  addEventListener("pageshow", () => (button.disabled = false));
-}
 
 // On a phone the menus scroll sideways, and the current entry must be in view.
 for (const entry of document.querySelectorAll(".dashboard :is(.bar, .tabs) [aria-current]")) {

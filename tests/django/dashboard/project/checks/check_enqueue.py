@@ -65,7 +65,7 @@ def read_form(client, path, **arguments):
     fields = re.findall(r'name="(argument-\w+)"[^>]*>\n([^<]*)</textarea>', html)
     for name, options in re.findall(r'<select [^>]*name="(argument-\w+)"(.*?)</select>', html, re.DOTALL):
         fields += [(name, value) for value in re.findall(r'value="([^"]*)" selected', options)]
-    fields += re.findall(r'name="(submission)" value="(.*?)"', html)
+    fields += re.findall(r'name="(csrfmiddlewaretoken)" value="(.*?)"', html)
     typed = {f"argument-{name}": text for name, text in arguments.items()}
     return {name: unescape(text) for name, text in fields} | typed
 
