@@ -9,7 +9,8 @@ from typing import Any
 
 from postroom.base.formatting import first_line, format_time
 from postroom.base.text.printable import json_line, safe, show
-from postroom.operate.health.schedule_list import list_schedules, run_schedule_now
+from postroom.core.runtime.extension import PlannedSchedule
+from postroom.operate.health.schedule_list import is_overdue, list_schedules, run_schedule_now
 
 from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
@@ -49,13 +50,21 @@ def run(args: Any) -> None:
             format_time(schedule.latest.timestamp() if schedule.latest else None, zone=True),
             format_time(schedule.next.timestamp() if schedule.next else None, zone=True),
             safe(schedule.name or ""),
-            first_line(schedule.problem) or ("" if schedule.next else "PAUSED"),
+            _format_remark(schedule),
         ]
         for schedule in schedules
     ]
     heads = ["queue", "schedule", "latest", "next", "name", ""]
     if not any(schedule.name for schedule in schedules):
         name_column = heads.index("name")
-        heads = heads[:name_column]
-        rows = [row[:name_column] for row in rows]
+        for row in (heads, *rows):
+            del row[name_column]
     show(table(heads, rows) or "no queue has a schedule: give @job or @assign_queue the argument every=")
+
+
+def _format_remark(schedule: PlannedSchedule) -> str:
+    if schedule.problem:
+        return first_line(schedule.problem)
+    if schedule.next is None:
+        return "PAUSED"
+    return "OVERDUE" if is_overdue(schedule) else ""

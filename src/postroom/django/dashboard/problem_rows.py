@@ -18,7 +18,7 @@ from postroom.cli.verbs import by_manage, typed
 from postroom.extend import owning_queue
 from postroom.extend import settings as current_settings
 
-from .groups import QueueGroup
+from .groups import QueueGroup, group_queues
 from .monitor import Snapshot
 from .page import format_reason, may_see_payloads
 from .remedies import find_remedies, needs_command
@@ -43,7 +43,8 @@ def format_verdict(snapshot: Snapshot) -> str:
     if not snapshot.problems:
         if not snapshot.summaries:
             return "There are no queues yet."
-        verdict = f"No problems in {pluralize(len(snapshot.summaries), 'queue')}"
+        queue_count = len(group_queues(snapshot.listing.queues))
+        verdict = f"No problems in {pluralize(queue_count, 'queue')}"
         if snapshot.not_checked:
             verdict += f"; {snapshot.not_checked}"
         return f"{verdict}."

@@ -1,6 +1,5 @@
 """The page that lists the schedules, and runs one now."""
 
-import time
 from typing import Any, Final
 
 from django.http import Http404, HttpRequest, HttpResponse
@@ -8,22 +7,28 @@ from django.shortcuts import redirect
 from django.urls import reverse
 
 from postroom.base.policy.checks import CheckState
+from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.extend import Broker, PlannedSchedule
+from postroom.operate.health.problems.consequences import UNSERVED_STATES
 from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
-from postroom.operate.health.schedule_list import has_schedule, run_schedule_now, schedule_name, search_schedules
+from postroom.operate.health.schedule_list import (
+    has_schedule,
+    is_overdue,
+    run_schedule_now,
+    schedule_name,
+    search_schedules,
+)
 
 from .event_display import format_error
-from .monitor import get_monitor
+from .monitor import Snapshot, get_monitor
 from .page import format_reason, may_change, may_see_payloads, page, record_action, render_page
 from .problem_rows import build_problems_context
 
 MAX_SCHEDULES: Final = 200
 REFRESH_INTERVAL: Final = 10
 """Seconds between two updates of the page, each of which asks the broker about every schedule."""
-OVERDUE_AFTER: Final = 60
-"""Seconds after its time from which a run is shown as overdue."""
 
 
 @page()
@@ -57,10 +62,9 @@ def _render_list(request: HttpRequest) -> HttpResponse:
     plans, total = search_schedules(broker, search_text, MAX_SCHEDULES)
     extra_job_queue = request.GET.get("queue", "")
     known_queues = {plan.queue for plan in plans} | {state.queue for state in snapshot.listing.queues}
-    paused_queues = {queue for queue, summary in snapshot.summaries.items() if summary.is_paused}
-    problem_states = (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN)
-    problems = [problem for problem in snapshot.problems if problem.state in problem_states]
-    rows = [_build_row(plan, broker, request.user, queue_paused=plan.queue in paused_queues) for plan in plans]
+    scheduled_queues = {plan.queue for plan in plans if plan.next is not None}
+    problems = [problem for problem in snapshot.problems if _affects_schedules(problem, scheduled_queues)]
+    rows = [_build_row(plan, broker, request.user, snapshot) for plan in plans]
     context = {
         "live": True,
         "refresh_interval": REFRESH_INTERVAL,
@@ -75,7 +79,23 @@ def _render_list(request: HttpRequest) -> HttpResponse:
     return render_page(request, "schedules", "Schedules", context)
 
 
-def _build_row(plan: PlannedSchedule, broker: Broker, user: Any, *, queue_paused: bool) -> dict[str, Any]:
+def _affects_schedules(problem: Problem, scheduled_queues: set[str]) -> bool:
+    if problem.state in UNSERVED_STATES:
+        return not scheduled_queues.isdisjoint(problem.queues or [problem.queue])
+    return problem.state in (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN, CheckState.NO_BROKER)
+
+
+def _describe_obstacle(queue: str, snapshot: Snapshot) -> str:
+    """Says why a job of this queue would not run now, or returns an empty string."""
+    summary = snapshot.summaries.get(queue)
+    if summary is None or summary.workers is None:
+        return "workers unknown"
+    if summary.is_paused:
+        return "queue paused"
+    return "" if summary.workers else "no workers"
+
+
+def _build_row(plan: PlannedSchedule, broker: Broker, user: Any, snapshot: Snapshot) -> dict[str, Any]:
     is_from_beat = plan.queue.startswith(BEAT_PREFIX)
     default_origin = "Celery beat" if is_from_beat else "code"
     attempt = latest_attempt_of_schedule(broker, plan, only_publishes=is_from_beat)
@@ -92,8 +112,8 @@ def _build_row(plan: PlannedSchedule, broker: Broker, user: Any, *, queue_paused
         "problem": problem,
         "latest": plan.latest.timestamp() if plan.latest else None,
         "next": next_run,
-        "overdue": next_run is not None and next_run < time.time() - OVERDUE_AFTER,
-        "queue_paused": queue_paused,
+        "overdue": is_overdue(plan),
+        "obstacle": _describe_obstacle(plan.queue, snapshot),
         "attempt": attempt,
         "error": error,
         "may_run": may_change(user, plan.queue),

@@ -9,6 +9,7 @@ from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import Problem
 from postroom.base.state_table import STATES
 from postroom.brokers.base import Broker
+from postroom.core.queues.roles import owning_queue
 
 from .listing import ListedQueue, QueueListing, add_flow_counts
 from .problems import ProblemFinder, combine_by_cause, find_policy_problems
@@ -72,7 +73,8 @@ def _check_all_problems(
         problems = _filter_by_queue(queues, [*finder.find_in_queues(listing), *find_policy_problems(broker)])
     else:
         problems = finder.find(listing)
-    summary = f"no problems in {pluralize(len(listing.queues), 'queue')}"
+    queue_count = len({owning_queue(state.queue) for state in listing.queues})  # A flow counts as one queue.
+    summary = f"no problems in {pluralize(queue_count, 'queue')}"
     gaps = finder.not_checked(all_queues=not queues)
     if gaps:
         summary += f"; {gaps}"

@@ -1,6 +1,6 @@
 """Lists and searches the schedules, and runs one on request."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 import msgspec
@@ -23,13 +23,14 @@ from postroom.errors import PostroomError, did_you_mean
 
 MAX_SUGGESTED: Final = 1000
 """Among how many schedules of a store a misspelt name is looked for."""
+OVERDUE_AFTER: Final = timedelta(minutes=1)
 
 
 def list_schedules(broker: Broker) -> list[PlannedSchedule]:
     """Returns the schedules in the code and those of extensions, each with its latest and its next time. Raises
     BrokerError, and PostroomError if the database cannot be read."""
     stores = current().extensions.select(Extension.schedules)
-    plans = _list_declared_schedules(broker)
+    plans = list_declared_schedules(broker)
     for store in stores:
         plans += store.schedules()
     return plans
@@ -38,7 +39,7 @@ def list_schedules(broker: Broker) -> list[PlannedSchedule]:
 def search_schedules(broker: Broker, text: str, limit: int) -> tuple[list[PlannedSchedule], int]:
     """Returns the first schedules whose names contain ``text``, and how many there are in all. Broken ones come
     first, and the others by their next run. Raises as ``list_schedules``."""
-    plans = [plan for plan in _list_declared_schedules(broker) if text.casefold() in schedule_name(plan).casefold()]
+    plans = [plan for plan in list_declared_schedules(broker) if text.casefold() in schedule_name(plan).casefold()]
     total = len(plans)
     for store in current().extensions.select(Extension.schedules):
         matches, count = store.search_schedules(text, limit)
@@ -50,6 +51,10 @@ def search_schedules(broker: Broker, text: str, limit: int) -> tuple[list[Planne
 def schedule_name(plan: PlannedSchedule) -> str:
     """Returns the name under which a schedule is shown. One that is declared in the code is named after its queue."""
     return plan.name or plan.queue.removeprefix(BEAT_PREFIX)
+
+
+def is_overdue(plan: PlannedSchedule) -> bool:
+    return plan.next is not None and datetime.now(UTC) - plan.next > OVERDUE_AFTER
 
 
 def _sort_key(plan: PlannedSchedule) -> tuple[bool, float, str]:
@@ -66,7 +71,9 @@ def has_schedule(queue: str, name: str | None) -> bool:
     return any(plan is not None and plan.queue == queue for plan in plans)
 
 
-def _list_declared_schedules(broker: Broker) -> list[PlannedSchedule]:
+def list_declared_schedules(broker: Broker) -> list[PlannedSchedule]:
+    """Returns the schedules in the code. The next time of each is the earliest that is not published yet, so it is
+    in the past while no consumer publishes it."""
     now = datetime.now(UTC)
     plans = []
     for name, assignment in registry.assignments().items():
@@ -75,7 +82,11 @@ def _list_declared_schedules(broker: Broker) -> list[PlannedSchedule]:
             latest_run = None
             if record is not None and record.kind is not ScheduleRecordKind.BEGIN:
                 latest_run = record.due
-            plans.append(PlannedSchedule(name, str(assignment.schedule), latest_run, assignment.schedule.after(now)))
+            covered_until = now
+            if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
+                covered_until = record.due
+            next_run = assignment.schedule.after(covered_until)
+            plans.append(PlannedSchedule(name, str(assignment.schedule), latest_run, next_run))
     return plans
 
 

@@ -14,13 +14,12 @@ from postroom.base.policy.failures import MANY_FAILURES, failures_since_success,
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import TypedStream
-from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, schedule_stream_name
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
 from postroom.operate.health.check_texts import describe_failed_attempts, describe_running
 from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.schedule_list import list_declared_schedules
 
 PUBLISHER_QUEUE = "schedules"
 """The queue whose handler publishes the schedules that are stored in Django's database."""
@@ -44,12 +43,7 @@ def read_schedules(broker: Broker) -> ScheduleSnapshot:
     """Returns when each schedule in the code is next due according to its stream, and the schedules of extensions.
     Raises PostroomError."""
     taken_at = datetime.now(UTC)
-    due_times = {}
-    for queue, assignment in registry.assignments().items():
-        if assignment.schedule is not None:
-            record = TypedStream(broker, schedule_stream_name(queue), ScheduleRecord).latest()
-            if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
-                due_times[queue] = assignment.schedule.after(record.due)
+    due_times = {plan.queue: plan.next for plan in list_declared_schedules(broker) if plan.next is not None}
     stored_schedules: list[PlannedSchedule] = []
     for extension in current().extensions.select(Extension.schedules):
         stored_schedules += extension.troubled_schedules()
