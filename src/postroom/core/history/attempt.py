@@ -56,7 +56,8 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
 
     ``final`` is the ``Outcome`` of an event that counts as ``dropped`` because it was cancelled or replaced, or
     because it was a request that failed, and of a job that a flow has given up. Whoever cancels a waiting event
-    records that as such an attempt.
+    records that as such an attempt. Whoever requeues a dead letter records that as a ``retried`` attempt without a
+    duration and a ``pid``.
     """
 
     queue: str
@@ -103,6 +104,11 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
         return self.final == Outcome.CANCELLED and not self.published
 
     @property
+    def is_requeue(self) -> bool:
+        """Whether this only records that the event's dead letter was requeued."""
+        return self.outcome == "retried" and self.seconds is None and not self.pid
+
+    @property
     def started(self) -> float:
         return self.ended - (self.seconds or 0.0)
 
@@ -120,8 +126,11 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
 
 def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
     """Returns the one of an event's attempts, given newest first, that says how the event stands. That is the latest,
-    except that neither a dropped duplicate nor a presumed cancellation undoes an earlier ending."""
+    except that neither a dropped duplicate nor a presumed cancellation undoes an earlier ending, and that a requeue
+    undoes only a failure."""
     witnessed = [attempt for attempt in attempts if not attempt.is_presumed]
+    if len(witnessed) > 1 and witnessed[0].is_requeue and not witnessed[1].has_failed:
+        del witnessed[0]  # The clock of whoever has requeued it was ahead of the consumer's.
     if not witnessed or witnessed[0].final_outcome is None:
         for attempt in attempts:
             if attempt.is_presumed:

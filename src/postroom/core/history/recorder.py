@@ -17,6 +17,7 @@ from msgspec import Struct
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole, role_by_name
+from postroom.base.wire.message import Headers
 from postroom.base.wire.steps import StepReport, base_name
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
@@ -203,16 +204,7 @@ class HistoryRecorder:
 
     def _read_payload(self, attempt: RecordedAttempt) -> None:
         rule = self.queues.get(attempt.queue, _DEFAULT_OPTIONS).rule_for(attempt.name)
-        original_body = attempt.payload or b""
-        headers = attempt.headers or {}
-        body = rule.without_secrets(original_body)
-        payload = rule.read(body)
-        attempt.fields = rule.fields_in(payload, headers)
-        kept_headers = call_headers(headers)
-        is_call_of_ids = len(body) <= MAX_ID_CALL_BYTES and rule.has_only_ids(payload, kept_headers)
-        keeps_payload = rule.keeps_all_of(attempt) or is_call_of_ids
-        attempt.payload = body[:MAX_PAYLOAD_BYTES] if keeps_payload else None
-        attempt.headers = kept_headers if attempt.payload == original_body else None
+        set_details(attempt, rule, attempt.payload or b"", attempt.headers or {})
 
     def _try(self, act: Callable[[], None]) -> bool:
         """Calls ``act``, and returns whether it has succeeded. An exception is logged, at most once in
@@ -227,3 +219,15 @@ class HistoryRecorder:
                 log.warning(text, error, exc_info=trace)
             return False
         return True
+
+
+def set_details(attempt: RecordedAttempt, rule: DetailRule, original_body: bytes, headers: Headers) -> None:
+    """Gives an attempt those of its event's fields, payload and headers that the rule keeps."""
+    body = rule.without_secrets(original_body)
+    payload = rule.read(body)
+    attempt.fields = rule.fields_in(payload, headers)
+    kept_headers = call_headers(headers)
+    is_call_of_ids = len(body) <= MAX_ID_CALL_BYTES and rule.has_only_ids(payload, kept_headers)
+    keeps_payload = rule.keeps_all_of(attempt) or is_call_of_ids
+    attempt.payload = body[:MAX_PAYLOAD_BYTES] if keeps_payload else None
+    attempt.headers = kept_headers if attempt.payload == original_body else None

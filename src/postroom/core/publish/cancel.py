@@ -107,4 +107,5 @@ def _delete(request: CancelRequest) -> CancelOutcome:
         return database.cancel(queue, event_id, running=running)
     if request.erasure is not None and request.erasure.value.in_text(event_id):
         return request.erasure.broker.cancel(queue, event_id, running=running)  # A report would store the id.
-    return cancel_now(request.broker or broker(), queue, event_id, running=running)
+    is_erasure = request.erasure is not None
+    return cancel_now(request.broker or broker(), queue, event_id, running=running, is_erasure=is_erasure)

@@ -33,13 +33,14 @@ def extension_names(queue: str) -> tuple[str, ...]:
 
 class DeletedEvents:
     """Collects the events that a broker deletes, with ``add`` as its ``on_deleted``. It reports them when its block
-    is left, so that the deletion is not held up."""
+    is left, so that the deletion is not held up. For an erasure, the history gets nothing of their payloads."""
 
-    def __init__(self, broker: "Broker", queue: str, reason: str = CANCELLED) -> None:
+    def __init__(self, broker: "Broker", queue: str, reason: str = CANCELLED, *, is_erasure: bool = False) -> None:
         self.events: dict[str, Message] = {}
         self._broker = broker
         self._queue = queue
         self._reason = reason
+        self._is_erasure = is_erasure
         self._bytes = 0
 
     def add(self, events: list[Message]) -> bool:
@@ -63,18 +64,25 @@ class DeletedEvents:
                 self._queue,
                 len(self.events),
             )
-        report_cancelled(self._broker, self._queue, list(self.events.values()), Cause.DELETED, self._reason)
+        events = list(self.events.values())
+        report_cancelled(self._broker, self._queue, events, Cause.DELETED, self._reason, is_erasure=self._is_erasure)
 
 
 def cancel_now(
-    broker: "Broker", queue: str, event_id: str, running: bool, requested_at: float | None = None
+    broker: "Broker",
+    queue: str,
+    event_id: str,
+    running: bool,
+    requested_at: float | None = None,
+    *,
+    is_erasure: bool = False,
 ) -> CancelOutcome:
     """Cancels an event as ``Broker.cancel`` does, and reports that. Raises BrokerError."""
     deleted = DeletedEvents(broker, queue)
     outcome = broker.cancel(queue, event_id, running=running, on_deleted=deleted.add, requested_at=requested_at)
     if outcome in (CancelOutcome.CANCELLED, CancelOutcome.MARKED):
         event = deleted.events.get(event_id) or _unread(event_id)
-        report_cancelled(broker, queue, [event], Cause.DELETED if outcome else Cause.MARKED)
+        report_cancelled(broker, queue, [event], Cause.DELETED if outcome else Cause.MARKED, is_erasure=is_erasure)
     return outcome
 
 
@@ -101,13 +109,19 @@ def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool
 
 
 def report_cancelled(
-    broker: "Broker", queue: str, events: Sequence[Message], cause: Cause, reason: str = CANCELLED
+    broker: "Broker",
+    queue: str,
+    events: Sequence[Message],
+    cause: Cause,
+    reason: str = CANCELLED,
+    *,
+    is_erasure: bool = False,
 ) -> None:
     """Tells the history and the extensions. A failure is only logged, because the events are gone in any case."""
     if not events:
         return
     try:
-        _record(broker, queue, events, reason)
+        _record(broker, queue, events, reason, is_erasure=is_erasure)
     except PostroomError as error:
         log.warning(
             "job %s %s is cancelled, but searches and its status may not say so, because the history cannot be "
@@ -134,12 +148,17 @@ def _unread(event_id: str) -> Message:
     return Message(event_id, b"", {}, 0.0)
 
 
-def _record(broker: "Broker", queue: str, events: Sequence[Message], reason: str) -> None:
+def _record(broker: "Broker", queue: str, events: Sequence[Message], reason: str, *, is_erasure: bool) -> None:
     import socket  # a process that only publishes does not need these
 
     from postroom.core.history.attempt import RecordedAttempt, storable
+    from postroom.core.history.recorder import set_details
     from postroom.core.history.store import store_of
 
+    from .detail_rules import detail_rules_of
+
+    assignment = None if is_erasure else registry.find_assignment(queue)
+    rules = {} if assignment is None else detail_rules_of(assignment)
     now = time.time()
     host = storable(socket.gethostname())
     attempts = []
@@ -150,5 +169,7 @@ def _record(broker: "Broker", queue: str, events: Sequence[Message], reason: str
         attempt.published = event.published
         attempt.name = h.name_of(event.headers)
         attempt.parent_queue, attempt.parent_id = h.parent_of(event.headers)
+        if rules and event.body:
+            set_details(attempt, rules.get(attempt.name, rules[""]), event.body, event.headers)
         attempts.append(attempt)
     store_of(broker).add(attempts)

@@ -3,8 +3,10 @@
 A *chooser* selects letters. ``progress`` is called with the number of letters read so far.
 """
 
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from hashlib import sha256
@@ -24,9 +26,12 @@ from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import MissingQueue
+from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.store import store_of
 from postroom.core.publish.messages import PublishOptions
 from postroom.core.publish.publish import publish_json
 from postroom.core.queues import registry
+from postroom.core.queues.deleted_events import MAX_REPORTED
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import find_results
@@ -383,14 +388,18 @@ def sweep(
 def _sweep_queue(
     broker: Broker, queue: str, decide: Callable[[Message], SweepAction], ids: Collection[str] | None
 ) -> Mapping[SweepAction, int]:
-    """Sweeps one queue, and then cleans up after the flows whose letters were dropped."""
+    """Sweeps one queue, records its requeues in the history, and cleans up after the flows whose letters were
+    dropped."""
     results = find_results(broker, queue)
     may_have_flows = results is not None and results.has_any()
     dropped_ids: list[str] = []
     children: list[Message] = []
+    requeues: list[RecordedAttempt] = []
 
     def decide_and_record(message: Message) -> SweepAction:
         action = decide(message)
+        if action is SweepAction.REQUEUE and len(requeues) < MAX_REPORTED:
+            requeues.append(_describe_requeue(queue, message))
         if action is SweepAction.DROP and may_have_flows:
             dropped_ids.append(message.id)
             if h.STEP in message.headers:
@@ -401,6 +410,9 @@ def _sweep_queue(
         counts = broker.sweep_dead(queue, decide_and_record)
     else:
         counts = broker.sweep_dead_by_id(queue, ids, decide_and_record)
+    if requeues:
+        with suppress(PostroomError):  # The jobs are requeued anyway, and a search names what the history lacks.
+            store_of(broker).add(requeues)
     cancelled_ids = set()
     for child in children:
         if FlowStore(queue, broker).cancel_dead_child(child):
@@ -408,3 +420,12 @@ def _sweep_queue(
     if results is not None:
         results.forget_dead([event_id for event_id in dropped_ids if event_id not in cancelled_ids])
     return counts
+
+
+def _describe_requeue(queue: str, message: Message) -> RecordedAttempt:
+    """Returns the record by which the history knows at once that the event is no longer dead."""
+    attempt = RecordedAttempt(queue, message.id, time.time(), None, "retried", published=message.published)
+    attempt.attempt = max(1, h.number(message.headers, h.ATTEMPTS))
+    attempt.name = h.name_of(message.headers)
+    attempt.parent_queue, attempt.parent_id = h.parent_of(message.headers)
+    return attempt

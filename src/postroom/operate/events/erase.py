@@ -411,7 +411,7 @@ class _CoreEraser:
                 ids.add(message.id)
             return is_chosen
 
-        with DeletedEvents(self._broker, queue) as deletions:
+        with DeletedEvents(self._broker, queue, is_erasure=True) as deletions:
             # A report would store the id, which may be the value.
             self._broker.cancel_many(
                 queue,

@@ -8,6 +8,7 @@ from typing import Any, Final
 from postroom.base.formatting import format_duration, format_time
 from postroom.base.settings import DetailLevel
 from postroom.base.wire.message import time_in_id
+from postroom.base.wire.states import Outcome
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.history.stream import MAX_WRITE_DELAY
@@ -18,7 +19,7 @@ from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError
 
 from .contents import in_attempt
-from .hits import finished_hit
+from .hits import SearchHit, event_hit, finished_hit
 from .search_gaps import abbreviate_queues, describe_gaps
 from .search_run import EventKey, SearchRun
 from .state_filter import HISTORY
@@ -37,13 +38,15 @@ class HistorySearch:
         self._queues = run.queues if run.query.queue else None  # None also finds queues that no longer exist.
 
     def search(self) -> None:
-        run = self._run
         try:
-            candidates = self._find_candidates()
-            self._report_gaps()
+            self._search()
         except PostroomError as error:
-            run.add_gap(f"The history was not searched: {error}")
-            return
+            self._run.add_gap(f"The history was not searched: {error}")
+
+    def _search(self) -> None:
+        run = self._run
+        candidates = self._find_candidates()
+        self._report_gaps()
         by_cursor = {attempt.cursor: attempt for attempt in candidates}
         attempts = _sort_newest_first(filter(self._is_wanted, by_cursor.values()))
         if len(attempts) > run.limit:
@@ -76,20 +79,44 @@ class HistorySearch:
         """Adds every attempt if only the history is searched. Otherwise an event has one hit, which shows its
         present state, and one for its latest success, so that a duplicate does not hide that the work was done."""
         run = self._run
-        lists_every_attempt = run.filter.places == {HISTORY}
+        if run.filter.places == {HISTORY}:
+            for attempt in attempts:
+                run.add_hit(finished_hit(attempt))
+            return
         listed_keys = set(run.unfinished_keys)
         succeeded_keys: set[EventKey] = set()
         for attempt in attempts:
             key = attempt.queue, attempt.id
-            # A flow is also consumed whenever it begins to wait, which is no success.
-            if attempt.outcome == "consumed" and attempt.queue not in run.flow_queues:
+            hit = finished_hit(attempt)
+            if key not in listed_keys and not self._is_success(hit):
+                hit = self._latest_hit(attempt)
+            if self._is_success(hit):
                 is_new = key not in succeeded_keys
                 succeeded_keys.add(key)
             else:
                 is_new = key not in listed_keys
             listed_keys.add(key)
-            if is_new or lists_every_attempt:
-                run.add_hit(finished_hit(attempt))
+            if is_new:
+                run.add_hit(hit)
+
+    def _is_success(self, hit: SearchHit) -> bool:
+        # A flow is also consumed whenever it begins to wait, which is no success.
+        return hit.detail == "consumed" and hit.queue not in self._run.flow_queues
+
+    def _latest_hit(self, match: RecordedAttempt) -> SearchHit:
+        """Returns how the event of a matching attempt stands now. Its later attempts need not match the query, and
+        neither need the event itself if it waits again."""
+        broker = self._run.broker
+        attempt = store_of(broker).last_attempt(match.queue, match.id) or match
+        hit = finished_hit(attempt)
+        hit.fields = hit.fields or finished_hit(match).fields
+        hit.body = hit.body or match.payload
+        if attempt.final_outcome is not Outcome.SUCCEEDED and broker.shows_events:
+            event = broker.find(match.queue, match.id)
+            if event is not None:
+                hit.detail = hit_phase(event_hit(match.queue, event))
+                hit.is_cancelled = False
+        return hit
 
     def _find_candidates(self) -> list[RecordedAttempt]:
         query = self._query

@@ -128,7 +128,10 @@ class SearchRun:
 
     def _is_in_time_range(self, hit: SearchHit) -> bool:
         """Compares the hit's own time, except for a delayed event. Its due time is in the future, so that every
-        ``since`` would select it. It counts from its first failure instead, or else from when it was published."""
+        ``since`` would select it. It counts from its first failure instead, or else from when it was published.
+        The history applies the range itself, to the attempt that has matched."""
+        if hit.state == HISTORY:
+            return True
         timestamp = hit.at
         if hit.state == EventState.DELAYED:
             timestamp = h.moment(hit.headers, h.FIRST_FAILED) or hit.published

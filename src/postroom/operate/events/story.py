@@ -228,7 +228,8 @@ def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: li
     for attempt in reversed(attempts):
         # Both the caller and the consumer that has held the event may have recorded its cancellation.
         is_repeated = bool(story.attempts) and attempt.final == story.attempts[-1].final == Outcome.CANCELLED
-        if is_repeated or (attempt.is_presumed and attempt is not final_attempt):
+        is_outdated = (attempt.is_presumed or attempt.is_requeue) and attempt is not final_attempt
+        if is_repeated or is_outdated:
             continue
         story.attempts.append(attempt)
         if attempt.ending:
