@@ -108,9 +108,10 @@ GREETING = re.compile(
     re.IGNORECASE,
 )
 
+_SEE_WORDS = r"\b(?:(?<!\bto )see?\b|siehe|voir|ver\b|vedi|zie\b)"
 _ANSWER_WORDS = (
-    r"\b(?:see?\b|answer|repl[yi]|comm?ent|r[eéi]s?p[ou]|r[ée]pon|notes|remarks|feedback|correction|filled|added|siehe"
-    r"|(?:[bg]e)?ant?wo+r|komment|anmerk|voir|ver\b|vedi|zie\b|opmerk|svar|odpo[vw]|vastau|ответ|cevap)"
+    r"\b(?:see my\b|answer|repl[yi]|comm?ent|r[eéi]s?p[ou]|r[ée]pon|notes|remarks|feedback|correction|filled|added"
+    r"|(?:[bg]e)?ant?wo+r|komment|anmerk|opmerk|svar|odpo[vw]|vastau|ответ|cevap)"
 )
 _BELOW_WORDS = (
     r"\b(?:below|in-?line|in (?:red|blue|green|yellow|bold|caps|rot|blau|rosso|het rood)|unten|ci-dessous"
@@ -121,11 +122,19 @@ _BELOW_WORDS = (
     r"|(?:im|i|in de|en el|no|nel|w) te(?:xt|kst|st|kście)(?:o|en)?)\b"
 )
 ANSWERS_BELOW = re.compile(
-    rf"{_ANSWER_WORDS}.{{0,50}}{_BELOW_WORDS}|{_BELOW_WORDS}[\w ]{{1,20}}{_ANSWER_WORDS}|^\W*(?:in-?line\b|s\. ?u\.)"
-    r"|[见見]下文|回复如下|[红紅蓝藍赤青]字|インライン|文中に|下に(?:回答|返信|コメント)|아래에 답",
+    rf"{_ANSWER_WORDS}.{{0,50}}{_BELOW_WORDS}|{_BELOW_WORDS}[\w ]{{1,20}}{_ANSWER_WORDS}|^\W*in-?line\b"
+    rf"|{_SEE_WORDS} (?:{_BELOW_WORDS},? )?(?=[ie][nm]){_BELOW_WORDS}"
+    r"|回复如下|[红紅蓝藍赤青]字|インライン|文中に|下に(?:回答|返信|コメント)|아래에 답",
     re.IGNORECASE,
 )
-"""Matches phrases such as "see my answers below", which announce answers inside the earlier mail."""
+"""Matches phrases such as "my answers are below" or "see in red", which announce answers inside the earlier mail."""
+
+POINTS_BELOW = re.compile(
+    rf"{ANSWERS_BELOW.pattern}|{_SEE_WORDS}.{{0,50}}{_BELOW_WORDS}|{_BELOW_WORDS}[\w ]{{1,20}}{_SEE_WORDS}"
+    r"|^\W*s\. ?u\.|[见見]下文",
+    re.IGNORECASE,
+)
+"""Also matches phrases such as "see below", which may mean the earlier mail itself."""
 
 
 QUOTING = re.compile(

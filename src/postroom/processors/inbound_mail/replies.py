@@ -13,7 +13,16 @@ from itertools import groupby, pairwise
 from .additions import strip_additions
 from .attributions import find_attribution, is_header_block, is_notes_header, names_other_subject, normalize_line
 from .html import ElementMark, TextLine
-from .phrases import ANSWERS_BELOW, GREETING, LABEL, WROTE, is_forwarded_message, is_original_message, topic
+from .phrases import (
+    ANSWERS_BELOW,
+    GREETING,
+    LABEL,
+    POINTS_BELOW,
+    WROTE,
+    is_forwarded_message,
+    is_original_message,
+    topic,
+)
 from .signatures import HORIZONTAL_RULE, is_announced, is_name_of, is_only_greeting, strip_signature
 
 _ATTRIBUTION_TAIL = re.compile(rf">+(?::$|,? ?(?:\w{{1,3}} )?(?:{WROTE.pattern}))")
@@ -50,7 +59,10 @@ def extract_new_text(lines: list[TextLine], subject: str, sender: str, *, is_rep
         [*lines[:start], TextLine(""), *lines[end:]], subject, sender, is_reply=is_reply, is_above_mail=is_above_mail
     )
     own_texts = [line.text for line in written if line.text]
-    announces_answers = ANSWERS_BELOW.search(" ".join(own_texts)[:2000]) and (
+    # Answers between quoted lines are already in ``written``, so a mere "see below" is no reason to keep a quote.
+    is_unquoted = start < len(lines) and not _is_quoted_below_header(texts[start:end])
+    announcement = POINTS_BELOW if is_unquoted else ANSWERS_BELOW
+    announces_answers = announcement.search(" ".join(own_texts)[:2000]) and (
         start < len(lines) or _ends_with_quote(lines, sender)
     )
     if announces_answers or _has_tagged_answer(texts[start:end], sender):
@@ -94,6 +106,12 @@ def _mark_comparisons(lines: list[TextLine]) -> list[TextLine]:
         is_typed = bool(_COMPARISON.match(line.text) or (is_typed and re.match(r">\w", line.text)))
         marked.append(line._replace(mark=ElementMark.TYPED) if is_typed and line.mark is ElementMark.NONE else line)
     return marked
+
+
+def _is_quoted_below_header(texts: list[str]) -> bool:
+    """Returns whether an earlier mail has a header of one paragraph, and then only quoted lines."""
+    body = "\n".join(texts).strip().partition("\n\n")[2]
+    return bool(body) and all(text.startswith(">") for text in body.split("\n") if text)
 
 
 def _ends_with_quote(lines: list[TextLine], sender: str) -> bool:
@@ -245,7 +263,7 @@ def _strip_quotes_and_signatures(
             continue
         if removed_mark is None:
             top = [line.text for line in part]
-            is_top_posted = not is_only_greeting(top) and not ANSWERS_BELOW.search(" ".join(top)[:2000])
+            is_top_posted = not is_only_greeting(top) and not POINTS_BELOW.search(" ".join(top)[:2000])
         removed_mark = run[0].mark
         parts.append([])
     has_written = any(not is_only_greeting([line.text for line in part]) for part in parts[:-1])

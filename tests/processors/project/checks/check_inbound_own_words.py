@@ -346,6 +346,7 @@ def test_phone_signatures_in_scripts_without_case_are_removed(added: str) -> Non
     [
         ("Please find my responses below.", "Large"),
         ("Below are my answers.", "Large"),
+        ("See below.", "Large"),
         ("Answers in CAPS", "LARGE"),
         ("Unten meine Antworten.", "Large"),
         ("Ответы ниже", "Large"),
@@ -417,6 +418,35 @@ def test_short_answers_stay_next_to_a_signature_or_a_header(words: str) -> None:
 @pytest.mark.parametrize("below", [f"-- \n{SIGNATURE}", "Sent from my iPhone", DISCLAIMER])
 def test_announced_answers_in_a_quote_stay_above_a_signature(below: str) -> None:
     assert "Large" in text("plain", f"See my answers below.\n\n{WROTE}\n> Which size? Large\n\n{below}")
+
+
+QUOTING = [program for program, (_, template) in TEMPLATES.items() if re.search(f"(> |cite.>){OLD}", template)]
+
+
+@pytest.mark.parametrize("words", ["See below.", "Siehe unten.", "Can you see the logo in blue?"])
+def test_pointing_below_does_not_keep_a_quote(words: str) -> None:
+    assert len(QUOTING) >= 10
+    for program in QUOTING:
+        result = text(TEMPLATES[program][0], filled(program, {0: words}))
+        assert words in result, program
+        assert OLD not in result, program
+
+
+def test_a_wish_to_see_something_keeps_no_earlier_mail() -> None:
+    for program, (kind, _) in TEMPLATES.items():
+        assert OLD not in text(kind, filled(program, {0: "I would like to see the logo in blue."})), program
+
+
+@pytest.mark.parametrize("rest", ["", "\n> Your shop"])
+def test_answers_between_and_below_quotes_stay_after_see_below(rest: str) -> None:
+    body = f"See below.\n\n{WROTE}\n> Which size?\nLarge.\n> Which colour?\n\nBlue.\n{rest}"
+    assert text("plain", body) == "See below.\n\nLarge.\n\nBlue."
+
+
+@pytest.mark.parametrize("above", ["See inline.", "Please see below in red.", "See my changes below."])
+def test_announced_answers_that_are_typed_into_a_blockquote_stay(above: str) -> None:
+    quote = '<blockquote type="cite">Which size? <font color="red">Large</font></blockquote>'
+    assert "Large" in text("html", f"<div>{above}</div><div>{html(WROTE)}</div>{quote}")
 
 
 @pytest.mark.parametrize(
