@@ -2,8 +2,11 @@
 
 from typing import Any
 
+from django.conf import settings
 from django.contrib.auth.base_user import AbstractBaseUser, BaseUserManager
 from django.db import models
+
+MAIL_QUEUES = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
 
 
 class UserManager(BaseUserManager["User"]):
@@ -46,6 +49,23 @@ class User(AbstractBaseUser):
         return self.pk % 8
 
 
+class Submission(models.Model):
+    """A form that has just been sent, and the answer that it got. See once.py."""
+
+    key = models.CharField(max_length=64, primary_key=True)
+    received = models.DateTimeField(auto_now_add=True)
+    user = models.ForeignKey(User, models.CASCADE, null=True)  # who was signed in afterwards
+    status = models.PositiveSmallIntegerField(default=200)
+    headers = models.JSONField(default=dict)
+    content = models.TextField()
+
+
 def operates(user: User, queue: str) -> bool:
-    """Whether the user may see what is in this queue, and change it."""
+    """Whether the user may change this queue, and enqueue jobs in it."""
     return user.is_staff
+
+
+def sees_arguments(user: User, queue: str) -> bool:
+    """Whether the user may see what is in this queue. Mails contain links that open other people's accounts, so staff
+    see them only in development."""
+    return user.is_staff and (settings.DEBUG or queue not in MAIL_QUEUES)

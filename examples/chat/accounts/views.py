@@ -15,8 +15,10 @@ from django.views.decorators.http import require_GET
 
 from accounts import forms, tokens
 from accounts.models import User
+from accounts.once import once
 
 
+@once
 def sign_up(request: HttpRequest) -> HttpResponse:
     form = forms.SignUp(request.POST or None)
     if request.method == "POST" and form.is_valid():
@@ -55,6 +57,7 @@ def sign_up_sent(request: HttpRequest) -> HttpResponse:
     return render(request, "accounts/sign_up_sent.html")
 
 
+@once
 def confirm(request: HttpRequest, token: str) -> HttpResponse:
     # Mail scanners open links, so a GET must not change anything. Only a POST confirms.
     user = tokens.user_of(token)

@@ -70,6 +70,8 @@ LIVE_PORT = int(os.environ.get("CHAT_LIVE_PORT", "8001"))
 POSTROOM = {
     "BROKER": f"sqlite:///{RUN_DIR / 'queues.db'}",
     "PUBLISH_TIMEOUT": 2,  # seconds, because a user waits for the page
+    # "Run again" needs a job's arguments. But they include what people write, so production keeps only the ids.
+    "KEEP_DETAILS": "all" if DEBUG else "ids",
     "LIVE_AUDIENCES": "teams.live.audiences",
     "LIVE_QUEUES": "teams.live.queues",
     "LIVE_URL": f":{LIVE_PORT}/live/",
@@ -95,8 +97,9 @@ sentry_sdk.init(
     data_collection={"user_info": True},
 )
 
-# All queues are shown at /queues/ to staff, who may also see payloads here and repair what has failed.
-DASHBOARD_PAYLOADS_VISIBLE_TO = DASHBOARD_CHANGED_BY = "accounts.models.operates"
+# All queues are shown at /queues/ to staff, who may also see arguments, enqueue jobs and repair what has failed.
+DASHBOARD_PAYLOADS_VISIBLE_TO = "accounts.models.sees_arguments"
+DASHBOARD_CHANGED_BY = DASHBOARD_ENQUEUED_BY = "accounts.models.operates"
 
 PRESENCE_AUDIENCES = "teams.live.who_sees"
 

@@ -11,6 +11,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.views.decorators.http import require_GET, require_http_methods
 
+from accounts.once import once
 from mail.context import has_mailbox
 from mail.store import Mail, Store
 
@@ -36,6 +37,7 @@ def mailbox(request: HttpRequest) -> HttpResponse:
 
 
 @require_http_methods(["GET", "POST"])
+@once
 def letter(request: HttpRequest, number: int) -> HttpResponse:
     mail = _mail(number)
     answers_to = str(mail.message.get("Reply-To", ""))

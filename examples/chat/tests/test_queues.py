@@ -2,6 +2,8 @@
 
 import pytest
 
+from accounts.models import sees_arguments
+
 
 @pytest.mark.medium
 def test_staff_may_look_and_repair(make_user, client):
@@ -10,3 +12,13 @@ def test_staff_may_look_and_repair(make_user, client):
     client.force_login(make_user("dana@example.com", is_staff=True))
     assert "message_sender" in client.get("/queues/").content.decode()
     assert "Pause" in client.get("/queues/queue/message_sender/").content.decode()
+    assert client.get("/queues/enqueue/send_invitations/").status_code == 200
+
+
+@pytest.mark.parametrize("debug", [True, False])
+def test_staff_see_mails_only_in_development(make_user, ada, settings, debug):
+    settings.DEBUG = debug
+    dana = make_user("dana@example.com", is_staff=True)
+    assert sees_arguments(dana, "email") == debug
+    assert sees_arguments(dana, "send_invitations")
+    assert not sees_arguments(ada, "send_invitations")
