@@ -5,19 +5,20 @@ import { close } from "/push/push.js";
 const log = document.querySelector(".log");
 const channel = Number(log?.dataset.channel);
 const composer = document.querySelector(".composer");
-const me = composer?.dataset.user;
+const me = document.querySelector(".me").dataset.me;
 
+// A page may already show what an event reports, so no handler just adds or resets.
 const on = {
   message(event) {
     unsent(event.event)?.remove();
-    if (event.channel !== channel) return count(event.channel, String(event.author.id) === me ? 0 : 1);
-    if (document.getElementById(`m${event.id}`) || !("latest" in log.dataset)) return; // events may come again
-    add(event);
+    if (event.channel !== channel) return count(event);
     stopTyping(event.author.id);
+    if (document.getElementById(`m${event.id}`) || !("latest" in log.dataset)) return;
+    add(event);
     seen(event.id);
   },
   read(event) {
-    count(event.channel, -Infinity);
+    if (badgeOf(event.channel)?.hidden === false) refresh(".channels");
     close(`channel:${event.channel}`); // its notification
   },
   channel: () => refresh(".channels"),
@@ -38,7 +39,11 @@ const on = {
   },
 };
 
-document.addEventListener("live:event", ({ detail }) => on[detail.type]?.(detail));
+// Events and refreshes take turns, so that an older answer of the server never replaces something newer.
+let turn = Promise.resolve();
+const inTurn = (step) => (turn = turn.then(step).catch(reportError));
+
+document.addEventListener("live:event", ({ detail }) => inTurn(() => on[detail.type]?.(detail)));
 
 // What was read elsewhere while no page was open here.
 for (const badge of document.querySelectorAll("[data-unread][hidden]")) close(`channel:${badge.dataset.unread}`);
@@ -101,24 +106,35 @@ document.addEventListener("live:publish", ({ detail: { id, queue, payload, state
   line.querySelector("small").textContent = state === "failed" ? `Not sent. ${reason}` : "Sending …";
 });
 
-function count(where, more) {
-  const badge = document.querySelector(`[data-unread="${where}"]`);
-  if (!badge) return;
-  const number = Math.max(0, Number(badge.textContent) + more);
-  badge.textContent = number;
-  badge.hidden = !number;
+const badgeOf = (channel) => document.querySelector(`[data-unread="${channel}"]`);
+
+function count(message) {
+  const badge = badgeOf(message.channel);
+  if (!badge || String(message.author.id) === me || message.id <= Number(badge.dataset.newest)) return;
+  badge.textContent = Number(badge.textContent) + 1;
+  badge.hidden = false;
 }
 
-// The page as the server renders it now; several changes at once cause one request.
-const waiting = new Set();
-async function refresh(selector) {
-  waiting.add(selector);
-  if (waiting.size > 1) return;
-  await new Promise((resolve) => setTimeout(resolve, 300 + Math.random() * 700));
-  const response = await fetch(location.href);
-  const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
-  for (const each of waiting) document.querySelector(each)?.replaceWith(fresh.querySelector(each) ?? "");
-  waiting.clear();
+// Shows a part of the page as the server renders it now. Several changes at once cause one request.
+const outdated = new Set();
+function refresh(selector, delay = 300) {
+  if (!outdated.size) setTimeout(inTurn, delay + Math.random() * 700, replaceOutdated);
+  outdated.add(selector);
+}
+
+async function replaceOutdated() {
+  const selectors = [...outdated];
+  outdated.clear();
+  let fresh;
+  try {
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(10_000) });
+    if (response.redirected || response.status === 404) return; // signed out, or no longer in the team
+    if (!response.ok) throw new Error(response.statusText);
+    fresh = new DOMParser().parseFromString(await response.text(), "text/html");
+  } catch {
+    return selectors.forEach((selector) => refresh(selector, 5000));
+  }
+  for (const each of selectors) document.querySelector(each)?.replaceWith(fresh.querySelector(each) ?? "");
   const last = [...document.querySelectorAll(".message")].at(-1);
   if (last) seen(Number(last.id.slice(1)));
 }

@@ -18,7 +18,6 @@ from teams import live
 from teams.models import Channel, LastRead, Message, Team
 
 IN_ONE_GO = timedelta(minutes=5)
-TOO_LONG = "A message may have 4,000 characters."
 
 
 def say(channel: Channel, author: User, text: str, event_id: str = "") -> Message:
@@ -43,11 +42,17 @@ def mark_read(channel: Channel, user: User, message: int) -> None:
 
 
 def with_unread(team: Team, user: User) -> QuerySet[Channel]:
-    """The team's channels, each with the number of messages that the user has not seen yet."""
+    """The team's channels, each with the number of messages that the user has not seen yet. The messages up to the
+    id ``newest`` are either seen or counted."""
     seen = LastRead.objects.filter(channel=OuterRef("pk"), user=user).values("message")
     others = Message.objects.filter(channel=OuterRef("pk"), pk__gt=OuterRef("seen")).exclude(author=user)
     count = others.order_by().values("channel").annotate(number=Count("pk")).values("number")
-    return team.channels.annotate(seen=Coalesce(Subquery(seen), 0), unread=Coalesce(Subquery(count), 0))
+    newest = others.order_by("-pk").values("pk")[:1]
+    return team.channels.annotate(
+        seen=Coalesce(Subquery(seen), 0),
+        unread=Coalesce(Subquery(count), 0),
+        newest=Coalesce(Subquery(newest), "seen"),
+    )
 
 
 def mentioned(message: Message) -> list[User]:

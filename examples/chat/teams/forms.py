@@ -26,7 +26,19 @@ class NewChannel(forms.Form):
 
 
 class NewMessage(forms.Form):
-    text = forms.CharField(max_length=4000)
+    """Checks a message, whether it comes from a form, a script or a mail."""
+
+    text = forms.CharField(
+        max_length=4000,
+        error_messages={
+            "required": "A message needs some text.",
+            "max_length": "A message may have 4,000 characters.",
+        },
+    )
+
+    @property
+    def problem(self) -> str:
+        return str(self.errors["text"][0])
 
 
 class Invite(forms.Form):

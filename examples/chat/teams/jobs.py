@@ -14,9 +14,9 @@ from teams.models import Invitation
 @job(once=True)  # It runs in a transaction, so a crash neither loses nor repeats a mail or a flow.
 def send_invitations(invitation_ids: list[int]) -> None:
     """Writes the mails. Many that are sent together go to the queue ``email_bulk``, where they delay no sign-up."""
-    invitations = Invitation.objects.select_related("team", "invited_by").filter(pk__in=invitation_ids).order_by("pk")
+    unanswered = Invitation.objects.filter(pk__in=invitation_ids, accepted=None)
     mails = []
-    for invitation in invitations:
+    for invitation in unanswered.select_related("team", "invited_by").order_by("pk"):
         mail = _mail(invitation)
         mail.extra_headers["Message-ID"] = invitation.message_id  # teams/workers.py finds the invitation by it
         mails.append(mail)

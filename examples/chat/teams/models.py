@@ -87,6 +87,7 @@ class Invitation(models.Model):
     email = models.EmailField()  # always lower case
     invited_by = models.ForeignKey(User, models.CASCADE)
     queued = models.DateTimeField(null=True)  # when its mail was last requested
+    in_a_row = models.PositiveSmallIntegerField(default=1)  # mails that were requested without a break of an hour
     message_id = models.CharField(max_length=100, blank=True, db_index=True)  # of that mail
     sent = models.DateTimeField(null=True)
     refused = models.CharField(max_length=300, blank=True)  # the mail server's answer

@@ -15,11 +15,13 @@ from django.views.decorators.http import require_GET, require_POST
 
 from accounts.forms import NewPassword
 from accounts.models import User
+from accounts.once import once
 from postroom import notify_flow
 from postroom.live import revoke
+from postroom.processors.activity.record import record_view
 from postroom.processors.presence.status import hidden, hide, online, show
 from teams import forms, invitations, live, tokens
-from teams.conversation import TOO_LONG, grouped, mark_read, say, with_unread
+from teams.conversation import grouped, mark_read, say, with_unread
 from teams.jobs import follow_up
 from teams.models import Channel, Invitation, Membership, Team
 
@@ -36,6 +38,7 @@ def home(request: HttpRequest) -> HttpResponse:
 
 
 @login_required
+@once
 def new_team(request: HttpRequest) -> HttpResponse:
     form = forms.NewTeam(request.POST or None)
     if request.method == "POST" and form.is_valid():
@@ -66,6 +69,7 @@ def team(request: HttpRequest, team: str) -> HttpResponse:
 
 
 @login_required
+@once
 def new_channel(request: HttpRequest, team: str) -> HttpResponse:
     found = _team(request, team)
     form = forms.NewChannel(request.POST or None)
@@ -81,6 +85,7 @@ def new_channel(request: HttpRequest, team: str) -> HttpResponse:
 
 
 @login_required
+@once
 def channel(request: HttpRequest, team: str, channel: str) -> HttpResponse:
     found = _team(request, team)
     here = get_object_or_404(found.channels, name=channel)
@@ -88,8 +93,8 @@ def channel(request: HttpRequest, team: str, channel: str) -> HttpResponse:
         form = forms.NewMessage(request.POST)
         if form.is_valid():
             say(here, request.user, form.cleaned_data["text"])
-        elif request.POST.get("text", "").strip():
-            messages.error(request, TOO_LONG)
+        else:
+            messages.error(request, form.problem)
         return redirect(here)
     before = request.GET.get("before", "")
     some = here.messages.select_related("author").order_by("-id")
@@ -112,9 +117,10 @@ def channel(request: HttpRequest, team: str, channel: str) -> HttpResponse:
 @require_POST
 @login_required
 def seen(request: HttpRequest, team: str, channel: str, message: int) -> HttpResponse:
-    """An open page shows a new message."""
+    """An open page shows a new message, and somebody is there to read it."""
     here = get_object_or_404(_team(request, team).channels, name=channel)
     mark_read(here, request.user, get_object_or_404(here.messages, pk=message).pk)
+    record_view("reading messages", request.user, client="open page")  # the middleware sees only pages that load
     return HttpResponse(status=204)
 
 
@@ -131,8 +137,8 @@ def people(request: HttpRequest, team: str) -> HttpResponse:
     found = _team(request, team)
     counts = found.invitations.aggregate(
         joined=Count("pk", Q(accepted__isnull=False)),
+        sent=Count("pk", Q(sent__isnull=False, refused="", accepted=None)),
         refused=Count("pk", ~Q(refused="") & Q(accepted=None)),
-        sent=Count("pk", Q(sent__isnull=False, accepted=None)),
         total=Count("pk"),
     )
     members = found.members.order_by("name")
@@ -157,6 +163,7 @@ def appear(request: HttpRequest, team: str) -> HttpResponse:
 
 
 @login_required
+@once
 def invite(request: HttpRequest, team: str) -> HttpResponse:
     found = _team(request, team)
     form = forms.Invite(request.POST or None)
@@ -177,6 +184,7 @@ def invite(request: HttpRequest, team: str) -> HttpResponse:
     )
 
 
+@once
 def join(request: HttpRequest, token: str) -> HttpResponse:
     """Accepts an invitation. Whoever has the link has the mailbox, so the address needs no other confirmation."""
     invitation = tokens.invitation_of(token)

@@ -7,9 +7,10 @@ from django.utils import timezone
 
 from accounts.models import User
 from postroom import BatchWorker, Drop, Event, assign_queue, current_events
+from postroom.processors.activity.record import record_view
 from postroom.processors.email import mail_refused, mail_sent
 from teams import live
-from teams.conversation import TOO_LONG, say
+from teams.conversation import say
 from teams.forms import NewMessage
 from teams.models import Channel, Invitation
 from teams.queues import Written, message_sender
@@ -34,8 +35,9 @@ def post(event: Event, written: Written, author: User | None) -> None:
         raise Drop("You are not in this team any more.")
     form = NewMessage({"text": written.text})
     if not form.is_valid():
-        raise Drop(TOO_LONG)
+        raise Drop(form.problem)
     say(channel, author, form.cleaned_data["text"], event.id)
+    record_view("writing messages", author, client="open page")  # the middleware sees only pages that load
 
 
 # These two run in the worker that sends the mails.

@@ -6,6 +6,7 @@ import re
 import time
 
 import pytest
+import time_machine
 from django.contrib.auth.models import AnonymousUser
 from django.http import HttpResponse
 from django.utils import timezone
@@ -19,6 +20,8 @@ from postroom.processors.activity.models import ActiveUser, PageDay, Person, Use
 from postroom.processors.activity.queues import Views, user_activity
 from postroom.processors.activity.record import publish_views, record_view
 from postroom.testing import faults
+from teams.conversation import say
+from teams.queues import Written, message_sender
 
 CHANNEL = "/t/<team>/c/<channel>/"
 DAY = 86400.0
@@ -44,6 +47,25 @@ def views(user: object, at: float, page: str = "/", count: int = 1) -> Views:
 
 def spans() -> list[tuple[float, float]]:
     return list(UserActivityInterval.objects.order_by("start").values_list("start", "end"))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("doing", ["reading", "writing"])
+def test_an_hour_in_one_tab_is_an_active_hour(as_ada, ada, team, postroom, doing):
+    general = team.channels.get()
+    message = say(general, ada, "hello")
+    start = time.time() - 3600
+    for minute in range(0, 61, 5):
+        with time_machine.travel(start + 60 * minute, tick=False):
+            if doing == "reading":
+                as_ada.post(f"/t/babbage/c/general/seen/{message.pk}/")
+            else:
+                queue_json_publish(message_sender, Written(general.pk, "hello"), headers={"live-user": str(ada.pk)})
+                postroom.drain(message_sender)
+    publish_views()
+    postroom.drain()
+    [(first, last)] = spans()
+    assert last - first >= 3599
 
 
 @pytest.mark.medium

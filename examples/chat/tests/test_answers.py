@@ -59,6 +59,25 @@ def test_the_mail_about_missed_messages_is_answered(ada, bob, team, postroom, ma
     ]
 
 
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [("x" * 4001, "A message may have 4,000 characters."), ("   ", "A message needs some text.")],
+    ids=["long", "empty"],
+)
+def test_the_author_is_told_of_an_answer_that_is_not_posted(address, postroom, mailoutbox, text, reason):
+    accept("eve@example.com", [address], mail(text, sender="eve@example.com"))
+    accept("bob@example.com", [address], mail(text))
+    postroom.drain()
+    assert said() == []
+    (refusal,) = mailoutbox
+    assert refusal.to == ["bob@example.com"]
+    assert f"not posted in #general. {reason}" in refusal.body
+    assert refusal.message()["Auto-Submitted"] == "auto-replied"
+    accept("bob@example.com", refusal.reply_to, mail("x" * 4000, number=2))
+    postroom.drain()
+    assert said() == [("bob@example.com", "x" * 4000)]
+
+
 def test_a_mail_that_is_delivered_again_posts_once(address, postroom):
     for _ in range(2):
         accept("bob@example.com", [address], mail())

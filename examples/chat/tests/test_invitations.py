@@ -48,11 +48,11 @@ def test_five_hundred_cost_a_handful_of_queries(as_ada, team, mailoutbox, postro
         answer = as_ada.post(INVITE, {"addresses": guests})
     assert b"500 invitations on the way" in answer.content
     assert len(queries) < 25
-    assert b"500 were invited before" in as_ada.post(INVITE, {"addresses": guests}).content
     [arguments] = postroom.published(send_invitations)
     send_invitations(**arguments)  # drain() would also run the 500 flows
     assert len(mailoutbox) == 500
     assert len(postroom.published(follow_up)) == 500
+    assert b"500 were invited before" in as_ada.post(INVITE, {"addresses": guests}).content
 
 
 @pytest.mark.medium
@@ -69,15 +69,31 @@ def test_limits(as_ada, team, ada):
     assert b"1 invitation on the way" in as_ada.post(INVITE, {"addresses": "bob@example.com"}).content
 
 
-def test_who_was_refused_may_be_invited_again(team, ada, mailoutbox, postroom):
+@pytest.mark.parametrize(
+    "fields",
+    [{"sent": timezone.now()}, {"reminded": timezone.now()}, {"refused": "550 no"}, {"accepted": timezone.now()}],
+    ids=["sent", "reminded", "refused", "left the team"],
+)
+def test_who_is_invited_again_gets_a_new_mail(team, ada, mailoutbox, postroom, fields):
     invitations.invite(team, ada, ["bob@example.com"])
     postroom.drain(timeouts=False)
-    assert invitations.invite(team, ada, ["bob@example.com"]) == invitations.Result(0, 0, 1)
-    Invitation.objects.update(refused="550 no such mailbox")
-    assert invitations.invite(team, ada, ["bob@example.com"]).queued == 1
+    Invitation.objects.update(**fields)
+    result = invitations.invite(team, ada, ["bob@example.com"])
+    assert result == invitations.Result(queued=1, members=0, again=1, too_often=0)
     assert Invitation.objects.get().state == "waiting"
     postroom.drain(timeouts=False)
     assert len({mail.message()["Message-ID"] for mail in mailoutbox}) == 2
+    assert tokens.invitation_of(re.search(r"/join/(\S+)/", mailoutbox[1].body)[1]) == Invitation.objects.get()
+
+
+def test_nobody_is_flooded_with_invitations(team, ada, monkeypatch):
+    results = [invitations.invite(team, ada, ["bob@example.com"]) for _ in range(4)]
+    assert [(result.queued, result.too_often) for result in results] == [(1, 0), (1, 0), (1, 0), (0, 1)]
+    monkeypatch.setattr(invitations, "AN_HOUR", 3)
+    with pytest.raises(invitations.TooMany):
+        invitations.invite(team, ada, ["eve@example.com"])
+    Invitation.objects.update(queued=timezone.now() - timedelta(hours=2))
+    assert invitations.invite(team, ada, ["bob@example.com"]).queued == 1
 
 
 def test_mail_and_join(client, team, ada, mailoutbox, postroom):
@@ -142,7 +158,12 @@ def test_old_links(client, team, ada, monkeypatch):
 @pytest.mark.medium
 def test_the_state_of_invitations(as_ada, team, ada):
     for number, fields in enumerate(
-        ({}, {"sent": timezone.now()}, {"refused": "550 <no>"}, {"sent": timezone.now(), "accepted": timezone.now()})
+        (
+            {},
+            {"sent": timezone.now()},
+            {"sent": timezone.now(), "refused": "550 <no>"},
+            {"sent": timezone.now(), "accepted": timezone.now()},
+        )
     ):
         Invitation.objects.create(team=team, email=f"{number}@example.com", invited_by=ada, **fields)
     page = as_ada.get("/t/babbage/people/")

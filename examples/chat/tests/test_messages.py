@@ -70,7 +70,7 @@ def test_what_may_not_be_written_is_told_with_the_reason(ada, team, make_user, w
     assert write(make_user("eve@example.com"), general, "hello")[-1].state == "failed"
     assert write(make_user("banned@example.com", team, banned=True), general, "hello")[-1].state == "failed"
     assert write(ada, general, "x" * 4001)[-1].reason == "A message may have 4,000 characters."
-    assert write(ada, general, " ")[-1].state == "failed"
+    assert write(ada, general, " ")[-1].reason == "A message needs some text."
     assert Message.objects.count() == 0
 
 
