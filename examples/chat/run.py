@@ -115,7 +115,7 @@ def _start(folder: Path, options: argparse.Namespace) -> "subprocess.Popen[bytes
         DJANGO_SETTINGS_MODULE="chat.settings",
         CHAT_DIR=str(folder),
         CHAT_URL=f"http://127.0.0.1:{_port(options.port, 8000)}/",
-        CHAT_LIVE_PORT=str(_port(None, 8001 if options.port is None else 0)),
+        CHAT_LIVE_PORT=str(_live_port(folder, 8001 if options.port is None else 0)),
         CHAT_LMTP_PORT=str(_free_port(0)),
         CHAT_SMTP_PORT=str(_free_port(0)),
         CHAT_SMTP_DELAY=str(options.smtp_delay),
@@ -199,6 +199,14 @@ def _duration(seconds: float) -> str:
 def _short(path: Path) -> Path:
     """The path relative to the current folder, if it is inside."""
     return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+
+
+def _live_port(folder: Path, usual: int) -> int:
+    """The port of the previous start if it is free, so that open tabs reconnect at once."""
+    file = folder / "live_port"
+    port = _port(None, int(file.read_text()) if file.exists() else usual)
+    file.write_text(str(port))
+    return port
 
 
 def _port(wanted: int | None, usual: int) -> int:

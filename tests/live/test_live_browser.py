@@ -1,5 +1,6 @@
 """The browser's module, in Chromium."""
 
+import json
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ from postroom import Queue, send_event
 from postroom.base.wire.headers import CANCELS
 from postroom.core.runtime import runtime
 from postroom.live import revoke
+from postroom.live.grant import MEDIA_TYPE
 from postroom.live.send import EVENTS
 from postroom.live.token import own_audience
 from postroom.live.window import position_of
@@ -41,10 +43,17 @@ class Site:
         self.page = ""
         self.renews = 200
         self.rights = "all"
+        self.grant: dict[str, str] = {}  # the answer at /grant
         site = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
+                if self.path == "/grant":
+                    self.send_response(200)
+                    self.send_header("Content-Type", MEDIA_TYPE)
+                    self.end_headers()
+                    self.wfile.write(json.dumps(site.grant).encode())
+                    return
                 renewing = self.path == "/renew"
                 self.send_response(site.renews if renewing else 200)
                 self.send_header("Content-Type", "text/html")
@@ -353,3 +362,87 @@ def test_events_of_the_last_user_are_not_sent_by_the_next_one(
     until(page, "window.states?.at(-1) === 'connected'")
     assert page.evaluate("published") == []
     assert len(server.broker.peek("notes", 10)) == 1
+
+
+def grant(server: Server, user: str = "7") -> dict[str, str]:
+    return {"url": server.url, "user": user, "rights": f"of {user}", "token": token(user, publish=["notes"])}
+
+
+def show_with_grant(site: Site, context: BrowserContext, server: Server, how: str) -> Page:
+    """A page of user 7 that is connected by its "tag", or by calling "join" or "connect"."""
+    site.grant = grant(server)
+    options = json.dumps({**site.grant, "renew": "/grant"})
+    listeners = PAGE.partition("window.live =")[0].replace("{ connect }", "{ connect, join }") % server.url
+    site.page = (
+        listeners
+        + {
+            "tag": f'</script><script id="postroom-live" type="application/json">{options}</script>',
+            "join": 'window.live = await join({ renew: "/grant" });</script>',
+            "connect": f"window.live = connect({options});</script>",
+        }[how]
+    )
+    page = context.new_page()
+    page.goto(site.url)
+    until(page, "window.states?.at(-1) === 'connected'")
+    return page
+
+
+@pytest.mark.parametrize("how", ["tag", "join"])
+@on_sqlite
+def test_a_page_follows_the_live_server_to_a_new_address(
+    start: Callable[..., Server], site: Site, context: BrowserContext, how: str
+) -> None:
+    context.add_init_script(SHORT_BACKOFF)
+    old = start()
+    page = show_with_grant(site, context, old, how)
+    send(1)
+    expect(page, [1])
+    old.stop()
+    send(2)
+    site.grant = grant(start())
+    expect(page, [1, 2])
+
+
+@on_sqlite
+def test_an_address_that_a_script_has_chosen_stays(
+    start: Callable[..., Server], site: Site, context: BrowserContext
+) -> None:
+    page = show_with_grant(site, context, start(), "connect")
+    site.grant["url"] = f"{site.url}elsewhere/"
+    page.evaluate("live.renew()")
+    send(1)
+    expect(page, [1])
+
+
+@pytest.mark.parametrize("how", ["tag", "join", "connect"])
+@on_sqlite
+def test_a_page_that_is_not_reloaded_does_not_pass_to_the_next_user(
+    start: Callable[..., Server], site: Site, context: BrowserContext, how: str
+) -> None:
+    server = start()
+    page = show_with_grant(site, context, server, how)
+    site.grant = grant(server, "8")
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(revoke, 7).result()
+    until(page, "window.revoked")
+    assert page.evaluate("states.at(-1)") == "logged out"
+    with page.expect_response("**/grant"):
+        page.evaluate("live.publish('notes', { text: 'a' })")
+    assert server.broker.peek("notes", 10) == []
+
+    site.grant = grant(server)  # the first user is back
+    until(page, "published.at(-1).state === 'accepted'")
+    assert {each.id.partition(":")[0] for each in server.broker.peek("notes", 10)} == {"7"}
+
+
+@on_sqlite
+def test_a_page_passes_to_the_next_user_if_it_asks_for_that(
+    start: Callable[..., Server], site: Site, context: BrowserContext
+) -> None:
+    server = start()
+    page = show_with_grant(site, context, server, "join")
+    site.grant = grant(server, "8")
+    page.evaluate("live.renew()")
+    page.evaluate("live.publish('notes', { text: 'a' })")
+    until(page, "published.at(-1).state === 'accepted'")
+    assert {each.id.partition(":")[0] for each in server.broker.peek("notes", 10)} == {"8"}

@@ -1,4 +1,4 @@
-"""Lets browsers load only our own files, and connect only to the web server and the live server."""
+"""Lets browsers load only our own files, and connect only to our own host."""
 
 from collections.abc import Callable
 
@@ -20,6 +20,6 @@ class ContentSecurityPolicy:
         # Django's error pages in development have inline styles.
         if not (settings.DEBUG and response.status_code in (404, 500)):
             host = request.get_host().rpartition(":")[0] or request.get_host()
-            live = f"http://{host}:{settings.LIVE_PORT} ws://{host}:{settings.LIVE_PORT}"
+            live = f"http://{host}:* ws://{host}:*"  # a restart may move the live server to another port
             response.headers.setdefault("Content-Security-Policy", POLICY.format(live=live))
         return response

@@ -44,7 +44,7 @@ export interface Live {
   publish(queue: string, payload: unknown, id?: string): string;
   /** Gives up a failed event. */
   forget(id: string): void;
-  /** Asks for a new token at once, for example after a login or a logout. */
+  /** Asks for a new token at once, after a login or a logout. Only this lets the connection pass to another user. */
   renew(): Promise<void>;
   /** Ends the connection. Nothing is dispatched afterwards. */
   close(): void;

@@ -10,7 +10,8 @@
  * If events were missed that the server no longer has, the page is reloaded. To load only its data instead, listen to
  * "live:reload" and call preventDefault(). The same holds for "live:revoked": what the user may see has changed, or the
  * user has signed out, so the page is reloaded, or fetches its data again. A page that answered a POST is never reloaded:
- * its state becomes "stale".
+ * its state becomes "stale". While another user is logged in, a page that was not reloaded is "logged out": it neither
+ * receives nor publishes as that user, unless it calls live.renew().
  *
  * live.publish("orders", { book: 7 }) publishes to a queue that the application has opened for this user. It returns the
  * event's id, and the page is told how far the event is:
@@ -109,6 +110,8 @@ function open(options, granted) {
   if (headers) renew?.searchParams.set("repeats_headers", "");
   let mounted = false; // the application serves the events itself, and checks the login at each request
   let address = options.url === undefined ? "" : serverAddress(options.url, location, scoped);
+  const followsGrants = Boolean(renew && (!address || options.tag)); // an address that a script has chosen stays
+  let hasUser = options.user !== undefined; // otherwise the next grant says whose page this is
   let needsToken = !address || (scoped && !token);
   let switching = false; // the connection was ended only to continue with a new token
   let refusals = 0; // of a token, in a row
@@ -244,10 +247,12 @@ function open(options, granted) {
     }
   };
 
-  /** Continues with a new grant, unless the page was made for other rights. @param {Options} grant */
+  /** Continues with a new grant, unless the page was made for another user or for other rights. @param {Options} grant */
   const adopt = (grant) => {
     const changed = rights === undefined ? revoked : rights !== grant.rights;
+    const foreign = hasUser && grant.user !== undefined && grant.user !== String(user);
     revoked = false;
+    if (foreign) logOut();
     if (changed) {
       tabs.leave();
       connection.abort();
@@ -255,8 +260,11 @@ function open(options, granted) {
       if (stopped()) return;
     }
     if (rights !== undefined || !address) rights = grant.rights;
-    if (!address && grant.url && renew) {
-      address = serverAddress(grant.url, renew, scoped);
+    if (foreign) return;
+    const named = followsGrants && grant.url && renew ? serverAddress(grant.url, renew, scoped) : address;
+    if (named !== address) {
+      tabs.leave();
+      address = named;
       transport = first = rank(options.transport ?? grant.transport);
       position ||= grant.since ?? "";
     }
@@ -266,6 +274,7 @@ function open(options, granted) {
     needsToken = false;
     refusals = 0;
     renewAfter(0.6);
+    hasUser ||= grant.user !== undefined;
     if (grant.user !== undefined && grant.user !== user) {
       user = grant.user;
       publisher.close();
@@ -367,6 +376,7 @@ function open(options, granted) {
       if (!heard && ++failures % 2 === 0 && leads && navigator.onLine) {
         transport = (transport + 1) % TRANSPORTS.length || first;
         fallbackSince = Date.now();
+        if (transport === first && followsGrants) renewNow(); // nothing works here, so the server may have moved
       }
       await rest(backoff(failures));
     }
@@ -390,7 +400,10 @@ function open(options, granted) {
   return /** @type {import("./live.js").Live} */ ({
     publish: (queue, payload, id) => publisher.publish(queue, payload, id),
     forget: (id) => publisher.forget(id),
-    renew: renewNow,
+    renew() {
+      renewals = renewals.then(() => (hasUser = false)); // the application knows that the user may have changed
+      return renewNow();
+    },
     close,
   });
 }
