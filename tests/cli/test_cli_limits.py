@@ -55,4 +55,4 @@ def test_the_hold_of_a_step_is_shown_and_ended_on_its_flow(local):
     local.command("worker", "--until-empty")
     assert "held for" in local.ok("limits", "imports")
     assert "ended the hold" in local.ok("resume", "imports", "--key", "7")
-    assert "postroom pause imports.steps" in local.ok("pause", "imports")
+    assert "paused imports.steps" in local.ok("pause", "imports")

@@ -7,9 +7,7 @@ from typing import Any, Final
 
 from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import safe, show
-from postroom.base.wire.flow_queues import steps_queue
 from postroom.brokers.base import Broker
-from postroom.core.queues import registry
 from postroom.operate import limits
 
 from .audit_entries import record
@@ -28,27 +26,18 @@ def change_and_record(broker: Broker, args: Any, values: Mapping[Setting, object
     return "\n".join(safe(change.naming(key)) for change in changes)
 
 
-def show_steps_apart(queue: str, command: str) -> None:
-    """Says that a command for a flow's whole queue has not covered its parallel steps."""
-    steps = steps_queue(queue)
-    if steps in registry.assignments():
-        show(safe(typed(f"its parallel steps have a queue of their own: postroom {command} {steps}")))
-
-
 def resume_command(queue: str, key: str) -> str:
     separator = "=" if key.startswith("-") else " "
     return safe(typed(f"postroom resume {queue} --key") + separator + shlex.quote(key))
 
 
 def show_closures(broker: Broker, queue: str) -> None:
-    """Names the pauses and holds that remain in a queue, each with the command that ends it."""
+    """Names the holds and the pauses of keys that remain in a queue, each with the command that ends it."""
     store = broker.controls
     if store is None:
         return
-    now = store.now()
-    if (until := store.queue_closed_until(queue)) > now:
-        state = "paused" if until == math.inf else "held"
-        show(safe(typed(f"the whole queue is still {state}; to resume: postroom resume {queue}")))
+    if store.now() < store.queue_closed_until(queue) < math.inf:
+        show(safe(typed(f"the whole queue is still held; to resume: postroom resume {queue}")))
     states = {pause.key: "paused" for pause in limits.paused_keys(store, queue)}
     states |= dict.fromkeys(limits.read_holds(store, queue), "held")
     for key, state in list(states.items())[:MAX_NAMED]:

@@ -9,6 +9,8 @@ from typing import Any
 
 from postroom.base.formatting import format_duration, format_time
 from postroom.base.text.printable import json_line, safe, show
+from postroom.base.wire.flow_queues import QueueRole, steps_queue
+from postroom.core.queues.roles import role_of
 from postroom.operate import limits
 from postroom.operate.limits import KeyLimits, LimitValues, QueueLimits, describe_limit
 
@@ -16,7 +18,7 @@ from .app_and_broker import broker_with_queue
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import positive
-from .keys import change_and_record, show_steps_apart
+from .keys import change_and_record
 from .output import table
 from .verbs import typed
 
@@ -57,7 +59,8 @@ def run(args: Any) -> None:
         show(json_line(queue_limits))
         return
     show(confirmation or _format_limits(queue_limits, closed_for=store.queue_closed_until(args.name) - store.now()))
-    show_steps_apart(args.name, "limits")
+    if role_of(args.name) is QueueRole.FLOW:
+        show(safe(typed(f"its parallel steps have a queue of their own: postroom limits {steps_queue(args.name)}")))
 
 
 def _format_limits(queue_limits: QueueLimits, closed_for: float) -> str:

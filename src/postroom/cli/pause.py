@@ -1,39 +1,85 @@
-"""Stops starting the jobs of a queue or a group on all machines, until you run resume. You can still enqueue jobs.
+"""Stops starting the jobs of a queue, a flow, a group or all queues, until you run resume.
 
-Running jobs finish, and the pause lasts across restarts. The warning about a forgotten pause names you and your
-``--reason``.
+It returns when the workers have confirmed that they start no more jobs. Running jobs finish, and you can still
+enqueue jobs. The pause lasts across restarts. The warning about a forgotten pause names you and your ``--reason``.
 """
 
-from typing import Any
+import sys
+from typing import TYPE_CHECKING, Any, Final
 
+from postroom.base.formatting import format_duration, pluralize
 from postroom.base.policy.controls import Setting
-from postroom.base.text.printable import show
+from postroom.base.text.printable import safe, show
+from postroom.errors import PostroomError
 
 from .app_and_broker import broker_for, broker_with_queue
-from .audit_entries import add_reason, record
-from .verbs import typed
+from .audit_entries import command_actor
+from .errors import UsageError
+from .input import positive
+from .pause_targets import add_target, find_queues, resume_queue_command, target_name
+
+if TYPE_CHECKING:
+    from postroom.operate.pauses import Activity
+
+WAIT_TIMEOUT: Final = 300
 
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("name", metavar="Q", help="the queue, or a group of the application")
-    parser.add_argument("--key", metavar="K", help="only this key of the queue, such as a tenant's id")
-    add_reason(parser)
+    add_target(parser, all_help="all queues, also those that are declared later")
+    parser.add_argument("--wait", action="store_true", help="return only when no job runs")
+    parser.add_argument(
+        "--timeout",
+        metavar="SECONDS",
+        type=positive,
+        help=f"with --wait, list what still runs after this time and exit with status 1 (default: {WAIT_TIMEOUT})",
+    )
 
 
 def run(args: Any) -> None:
-    from postroom.operate.queue_names import require_queues  # --help does without
+    from postroom.operate import pauses  # --help does without
 
-    from .keys import change_and_record, resume_command, show_steps_apart
+    from .keys import change_and_record, resume_command
 
+    name = target_name(args)
+    if args.timeout is not None and not args.wait:
+        raise UsageError("--timeout limits the time of --wait: give both")
     if args.key is not None:
+        if args.wait:
+            raise UsageError("--wait concerns whole queues: give it without --key")
         confirmation = change_and_record(broker_with_queue(args), args, {Setting.PAUSED: True})
-        show(f"{confirmation}; to resume: {resume_command(args.name, args.key)}")
+        show(f"{confirmation}; to resume: {resume_command(name, args.key)}")
         return
     broker = broker_for(args)
-    for queue in require_queues(broker, args.name):
-        broker.pause(queue)
-        record(broker, args, "pause", queue, f"paused {queue}")
-        if queue != args.name:
+    queues = find_queues(broker, args)
+    watch = pauses.PauseWatch(broker, queues)
+    earlier = pauses.pause(broker, name, queues, command_actor(), args.reason)
+    subject = "everything" if args.all else name
+    if earlier is not None:
+        show(safe(f"{subject} was already paused {pauses.describe_pause(earlier)}"))
+    for queue in queues:
+        if queue != name and earlier is None:
             show(f"paused {queue}")
-    show(typed(f"{args.name} is paused; to resume: postroom resume {args.name}"))
-    show_steps_apart(args.name, "pause")
+    show(f"{subject} is paused; to resume: {resume_queue_command(name)}")
+    sys.stdout.flush()
+    timeout = (args.timeout or WAIT_TIMEOUT) if args.wait else None
+    _show_activity(watch.wait(timeout), timeout)
+
+
+def _show_activity(activity: "Activity", timeout: float | None) -> None:
+    """Says what still runs. Raises PostroomError if the command has waited in vain for ``timeout`` seconds."""
+    for doubt in activity.unknown:
+        show(safe(f"unknown: {doubt}"), file=sys.stderr)
+    if timeout is None:
+        if activity.busy:
+            show(f"still running: {pluralize(sum(report.started for report in activity.busy))}")
+        return
+    for report in activity.busy:
+        for job in report.running:
+            words = filter(None, [report.queue, job.event, job.name])
+            show(safe(f"running: {' '.join(words)} for {format_duration(job.seconds)} in {report.consumer}"))
+        if unlisted_count := report.in_hand - len(report.running):
+            show(safe(f"running: {unlisted_count:,} more of {report.queue} in {report.consumer}"))
+    if activity.busy or activity.unknown:
+        state = "are still running" if activity.busy else "may still be running"
+        raise PostroomError(f"jobs {state} after {format_duration(timeout)}. The pause stays in force")
+    show("no job is running")

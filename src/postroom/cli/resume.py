@@ -1,41 +1,47 @@
-"""Resumes a paused queue or group, or a queue that a job's ``Retry`` holds.
+"""Resumes a paused queue, flow or group, or a queue that a job's ``Retry`` holds.
 
-Paused and held keys stay so until you name them with ``--key``. The job that has asked for a hold keeps its own
-delay, which ``postroom retry`` ends.
+Paused and held keys stay so until you name them with ``--key``, and so does a queue that was paused separately from
+its group. The job that has asked for a hold keeps its own delay, which ``postroom retry`` ends.
 """
 
 from typing import Any
 
 from postroom.base.policy.controls import Setting
-from postroom.base.text.printable import show
+from postroom.base.text.printable import safe, show
+from postroom.base.wire.reserved_names import ALL_QUEUES
 
 from .app_and_broker import broker_for, broker_with_queue
-from .audit_entries import add_reason, record
+from .audit_entries import command_actor
+from .pause_targets import add_target, find_queues, resume_queue_command, target_name
 
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("name", metavar="Q", help="the queue, or a group of the application")
-    parser.add_argument("--key", metavar="K", help="only this key of the queue, such as a tenant's id")
-    add_reason(parser)
+    add_target(parser, all_help="end the pause of pause --all; queues with a pause of their own stay paused")
 
 
 def run(args: Any) -> None:
-    from postroom.operate.queue_names import require_queues  # --help does without
+    from postroom.operate import pauses  # --help does without
+    from postroom.operate.queue_names import known_queues
 
     from .keys import change_and_record, show_closures
 
+    name = target_name(args)
     if args.key is not None:
         broker = broker_with_queue(args)
         show(change_and_record(broker, args, {Setting.PAUSED: None}))
-        show_closures(broker, args.name)
-        return
-    broker = broker_for(args)
-    queues = require_queues(broker, args.name)
-    for queue in queues:
-        broker.resume(queue)
-        record(broker, args, "resume", queue, f"resumed {queue}")
-        if queue != args.name:
-            show(f"resumed {queue}")
-    show(f"{args.name} is resumed")
-    for queue in queues:
-        show_closures(broker, queue)
+        queues = [name]
+    else:
+        broker = broker_for(args)
+        queues = find_queues(broker, args)
+        kept = pauses.resume(broker, name, queues, command_actor(), args.reason)
+        for queue in queues:
+            if queue != name and queue not in kept:
+                show(f"resumed {queue}")
+        show("the pause of all queues has ended" if args.all else f"{name} is resumed")
+    for queue in known_queues(broker) if args.all else queues:
+        if broker.is_paused(queue):
+            show(safe(f"the whole queue {queue} is still paused; to resume: {resume_queue_command(queue)}"))
+        if not args.all:
+            show_closures(broker, queue)
+    if broker.is_paused(ALL_QUEUES):
+        show(f"everything is still paused, so no job starts; to resume: {resume_queue_command(ALL_QUEUES)}")

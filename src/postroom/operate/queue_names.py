@@ -40,12 +40,17 @@ def with_flow_queues(broker: Broker, queue: str) -> list[str]:
     return [queue, signals]
 
 
-def with_task_queues(queue: str) -> list[str]:
-    """Returns ``queue``, followed by the own queues of its tasks if it is a shared queue of Django's tasks."""
+def with_parts(broker: Broker, queue: str) -> list[str]:
+    """Returns ``queue``, followed by the others that run its work: that of a flow's parallel steps, or the own queues
+    of Django's tasks. A flow's signals run no code of the application, and a paused flow can still be cancelled."""
     assignment = registry.assignments().get(queue)
-    if assignment is None or assignment.declared_by is not DeclaredBy.DJANGO_TASKS:
-        return [queue]
-    return [queue, *assignment.companions]
+    if assignment is None:
+        return [name for name in with_flow_queues(broker, queue) if name != signals_queue(queue)]
+    if assignment.role is QueueRole.FLOW:
+        return [queue, steps_queue(queue)]
+    if assignment.declared_by is DeclaredBy.DJANGO_TASKS:
+        return [queue, *assignment.companions]
+    return [queue]
 
 
 def group_names() -> list[str]:
@@ -59,10 +64,11 @@ def queues_named(names: list[str]) -> list[str]:
 
 
 def require_queues(broker: Broker, name: str) -> list[str]:
-    """Returns the queues of the group of this name, or the queue with those of its tasks. Raises UnknownQueue."""
+    """Returns the queues of the group of this name, or the queue, each ``with_parts``. Raises UnknownQueue."""
     if name not in declared_groups():
         require_queue(broker, name)
-    return queues_named(with_task_queues(name))
+    parts = [part for queue in queues_named([name]) for part in with_parts(broker, queue)]
+    return list(dict.fromkeys(parts))
 
 
 def require_queue(broker: Broker, queue: str) -> None:

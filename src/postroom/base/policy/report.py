@@ -268,6 +268,7 @@ class ConsumerReport(Struct, frozen=True):
     traits: QueueTraits | None = None  # while there is a ``bottleneck``
     key_means: dict[str, float] = {}  # the recent run time of an event of each busy key
     lines: HeldLines = HeldLines()  # ``in_hand`` does not include these
+    paused: bool = False  # it starts no event, because it has learnt of a pause or has no subscription
 
     @property
     def started(self) -> int:

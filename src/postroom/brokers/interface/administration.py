@@ -93,10 +93,16 @@ class Administration(ABC):
 
     @abstractmethod
     def set_paused(self, queue: str, paused: bool) -> None:
-        """Pauses or resumes a queue. Resuming also ends a hold of the whole queue."""
+        """Pauses or resumes a queue. Resuming also ends a hold of the whole queue.
+
+        ``ALL_QUEUES`` has a pause like a queue. It applies to every queue, and leaves their own pauses unchanged."""
+
+    @abstractmethod
+    def is_paused(self, queue: str) -> bool:
+        """Returns whether this queue, or ``ALL_QUEUES``, has a pause of its own. Raises BrokerError."""
 
     def pause(self, queue: str) -> None:
-        """Stops the consumption of a queue on all machines within 2 seconds, until ``resume``."""
+        """Stops the consumption of a queue on all machines, until ``resume``. It does not wait for the consumers."""
         self.set_paused(queue, paused=True)
 
     def resume(self, queue: str) -> None:

@@ -29,7 +29,8 @@ class Figures(Struct, frozen=True):
     """A snapshot of a queue's metrics. A field is None if the broker cannot measure it.
 
     ``oldest`` is the age of the oldest ready event, in seconds. ``rate`` is the number of events per second that have
-    recently left the queue. ``held_for`` is the seconds for which a ``Retry`` still holds the whole queue."""
+    recently left the queue. ``held_for`` is the seconds for which a ``Retry`` still holds the whole queue.
+    ``paused`` is also true while all queues are paused."""
 
     ready: int
     in_hand: int | None

@@ -22,7 +22,7 @@ from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
-from postroom.base.wire.reserved_names import CONTROLS
+from postroom.base.wire.reserved_names import ALL_QUEUES, CONTROLS
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import Entry, StreamReader, is_stream
 from postroom.brokers.base import Broker
@@ -82,7 +82,7 @@ class MemoryBroker(Broker):
             get_line_rows=lambda queue: self._queue_or_empty(queue).lines.rows,
             wake=self.wake,
             clock=lambda: self.clock(),
-            closed_until=lambda queue: self._queue_or_empty(queue).closed_until(self.clock()),
+            closed_until=lambda queue: self.closed_until(queue, self.clock()),
         )
         self.__dict__ = _state_by_url.setdefault(url, self.__dict__)  # Another thread may have been faster.
 
@@ -91,6 +91,14 @@ class MemoryBroker(Broker):
         if name not in self._queues:
             return MemoryQueue()
         return self.queue(name)
+
+    def closed_until(self, name: str, now: float) -> float:
+        """Returns when the queue's hold ends. It is infinite while the queue is paused, and 0 while it is open."""
+        if self.is_paused(name) or self.is_paused(ALL_QUEUES):
+            return math.inf
+        if name in self._queues and self._queues[name].held_until > now:
+            return self._queues[name].held_until
+        return 0.0
 
     def queue(self, name: str) -> MemoryQueue:
         """Returns the queue, new if necessary, after making its due events ready. The caller holds the lock."""
@@ -208,7 +216,7 @@ class MemoryBroker(Broker):
 
     def queues(self) -> list[str]:
         with self.lock:
-            return sorted(self._queues)
+            return sorted(self._queues.keys() - {ALL_QUEUES})
 
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         return {queue: self._figures(queue) for queue in queues}
@@ -229,7 +237,7 @@ class MemoryBroker(Broker):
                 dead=len(memory_queue.dead),
                 consumers=len([session for session in self.sessions if session.is_subscribed(queue)]),
                 oldest=max(ages, default=None),
-                paused=memory_queue.paused,
+                paused=memory_queue.paused or self.is_paused(ALL_QUEUES),
                 held_for=max(0.0, memory_queue.held_until - self.clock()),
             )
 
@@ -412,6 +420,10 @@ class MemoryBroker(Broker):
             if not paused:
                 self.queue(queue).held_until = 0.0
         self.wake()
+
+    def is_paused(self, queue: str) -> bool:
+        with self.lock:
+            return queue in self._queues and self._queues[queue].paused
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         counts = dict.fromkeys(SweepAction, 0)

@@ -1,6 +1,5 @@
 """The events of one queue in the in-memory broker."""
 
-import math
 from bisect import insort
 from operator import attrgetter
 
@@ -20,14 +19,6 @@ class MemoryQueue:
         self.paused = False
         self.held_until = 0.0
         self.lines = StoredLines()
-
-    def closed_until(self, now: float) -> float:
-        """Returns when the queue's hold ends. It is infinite while the queue is paused, and 0 while it is open."""
-        if self.paused:
-            return math.inf
-        if self.held_until > now:
-            return self.held_until
-        return 0.0
 
     def push(self, event: QueuedEvent) -> None:
         """Inserts an event among the ready ones, at its place."""

@@ -258,7 +258,7 @@ class MemorySession(HoldingSession):
             now = self._broker.clock()
             changed_closures = {}
             for name, subscription in self._subscriptions.items():
-                closed_until = queues[name].closed_until(now)
+                closed_until = self._broker.closed_until(name, now)
                 if closed_until != subscription.closed_until:
                     subscription.closed_until = closed_until
                     changed_closures[name] = closed_until
@@ -339,7 +339,7 @@ class MemorySession(HoldingSession):
             held=held_events,
             subscribers=frozenset(subscribers),
             has_foreign=has_foreign,
-            is_paused=bool(queue.closed_until(now)),
+            is_paused=bool(self._broker.closed_until(name, now)),
             controls=self._broker.controls.by_queue[name],
         )
 

@@ -4,6 +4,8 @@ reads must stay."""
 from collections.abc import Sequence
 from typing import Final
 
+from postroom.base.wire.reserved_names import ALL_QUEUES
+
 from .due_times import DUE, IS_TIMED, IS_UNTIMED, IS_UNTIMED_IN_SHARD
 from .lanes import SUFFIXES
 
@@ -34,7 +36,7 @@ SELECT coalesce(sum(
   + {_count_due_delayed_events(schema)}
 ), 0)::bigint
 FROM unnest(ARRAY[{quoted_queues}]) queue
-WHERE queue NOT IN (SELECT name FROM "{schema}".queues WHERE paused)"""  # noqa: S608
+WHERE NOT EXISTS (SELECT FROM "{schema}".queues WHERE name IN (queue, '{ALL_QUEUES}') AND paused)"""  # noqa: S608
 
 
 def _has_timed_events(schema: str) -> str:

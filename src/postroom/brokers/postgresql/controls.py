@@ -11,11 +11,12 @@ from postroom.brokers.tables.controls import TableControls, columns_of
 
 from .control_statements import CONTROL_STATEMENTS, request
 from .line_statements import ONE_ROW
+from .pauses import is_paused
 from .schema import NOW
 
-_QUEUE_CLOSURE: Final = """
-SELECT paused, until FROM postroom.queues LEFT JOIN postroom.held_queues ON queue = name WHERE name = $1
-"""
+_QUEUE_CLOSURE: Final = f"""
+SELECT {is_paused("$1")}, until FROM postroom.queues LEFT JOIN postroom.held_queues ON queue = name WHERE name = $1
+"""  # noqa: S608
 _TIMED_LINES: Final = """
 SELECT key, state FROM postroom.lines WHERE queue = $1 AND timer IS NOT NULL ORDER BY timer DESC LIMIT $2
 """

@@ -12,7 +12,7 @@ from .claims import EXCLUSIVE_PLACE, late_events
 from .control_statements import newest_version
 from .lanes import LINES
 from .liveness import IS_REGISTERED
-from .pauses import is_open
+from .pauses import is_open, is_paused
 from .schema import NOW
 
 RESERVATION: Final = 0.25
@@ -41,7 +41,7 @@ def _subscribers(queue: str) -> str:
 STANDING: Final = f"""
 SELECT EXISTS (SELECT {IS_REGISTERED.format("$2")}), {NOW}, version, CASE WHEN version <> $3 THEN state END,
        coalesce(reserved_by <> $2 AND reserved_until > {NOW}, false), {_subscribers("$1")},
-       EXISTS (SELECT FROM postroom.queues WHERE name = $1 AND paused), {_HAS_FOREIGN}, {newest_version("$1")}
+       {is_paused("$1")}, {_HAS_FOREIGN}, {newest_version("$1")}
 FROM (SELECT) one LEFT JOIN {_newest(_NO_KEY, "*")} head ON true
 """  # noqa: S608
 

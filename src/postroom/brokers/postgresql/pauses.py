@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from postroom.base.wire.reserved_names import ALL_QUEUES
+
 from .schema import NOW
 
 # Returns the current holds, each with its end and the seconds until then, and the pauses, which have neither.
@@ -24,8 +26,12 @@ ON CONFLICT (queue) DO UPDATE SET until = greatest(earlier.until, excluded.until
 """  # noqa: S608
 
 
+def is_paused(queue: str) -> str:
+    """Returns the condition that a queue is paused, by itself or with all queues. ``queue`` is SQL for its name."""
+    return f"EXISTS (SELECT FROM postroom.queues WHERE name IN ({queue}, '{ALL_QUEUES}') AND paused)"
+
+
 def is_open(queue: str) -> str:
     """Returns the condition that a queue may deliver events. ``queue`` is SQL for its name."""
-    return f"""NOT EXISTS (
-        SELECT FROM postroom.queues WHERE name = {queue} AND paused
-        UNION ALL SELECT FROM postroom.held_queues WHERE queue = {queue} AND until > {NOW})"""  # noqa: S608
+    return f"""(NOT {is_paused(queue)} AND NOT EXISTS (
+        SELECT FROM postroom.held_queues WHERE queue = {queue} AND until > {NOW}))"""

@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 import psycopg
 
 from postroom.base.databases.origin import log_held_back
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.lines.subscription import LinesState
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
@@ -455,6 +456,8 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         """Tells the loop which queues have been paused, held or resumed, given the rows of ``PAUSES``. Asks for a
         round in the queues with lines that may deliver again, and for a poll when a hold ends."""
         paused = {queue: Pause() if until is None else Pause(until, seconds) for queue, until, seconds in rows}
+        if paused.pop(ALL_QUEUES, None) is not None:
+            paused = dict.fromkeys(self._subscriptions.read_only, Pause())
         for queue in paused.keys() | self._paused:
             self._subscriptions.activate(queue)
         self._paused = set(paused)

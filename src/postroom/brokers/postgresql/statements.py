@@ -13,6 +13,7 @@ the queue. ``_only`` prevents that.
 import re
 from typing import Final
 
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.tables.broker import EXACT, Statements
 
 from .by_id import with_id, with_id_between
@@ -20,7 +21,7 @@ from .claims import late_events
 from .due_times import DUE, IS_TIMED, IS_UNTIMED, IS_UNTIMED_IN_SHARD, TIMED_INDEX
 from .lanes import LINES, SUFFIXES, URGENT
 from .liveness import IS_DEAD
-from .pauses import is_open
+from .pauses import is_open, is_paused
 from .schema import NOW
 
 _LIMIT: Final = f"LIMIT {EXACT}"
@@ -140,7 +141,7 @@ def _next(start: str) -> str:
 # A program may insert events without declaring their queue. A skip scan between the known names finds such queues.
 _QUEUES: Final = f"""
 WITH RECURSIVE known AS (
-    SELECT name FROM postroom.queues
+    SELECT name FROM postroom.queues WHERE name <> '{ALL_QUEUES}'
 ), gaps (start, stop) AS (
     SELECT '' COLLATE "C", coalesce(min(name), '~') FROM known
     UNION ALL
@@ -252,7 +253,7 @@ SELECT name, 'consumers', (
     WHERE queue IN (name, name || '{LINES}') AND session NOT IN (SELECT id FROM dead)
 ), NULL FROM unnest($1::text[]) name
 UNION ALL
-SELECT name, 'paused', 1, NULL FROM postroom.queues WHERE paused AND name = ANY ($1)
+SELECT wanted, 'paused', 1, NULL FROM unnest($1::text[]) wanted WHERE {is_paused("wanted")}
 UNION ALL
 SELECT queue, 'held_for', ceil(until - {NOW})::bigint, NULL
 FROM postroom.held_queues WHERE queue = ANY ($1) AND until > {NOW}

@@ -20,6 +20,7 @@ from postroom.base.url import masked
 from postroom.base.wire.headers import supersedes
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import CANCELLED, Entry, PageCallback, StreamReader
 from postroom.brokers.base import Broker
@@ -217,11 +218,11 @@ class RabbitMQBroker(Broker):
         if samples and age >= SAMPLE_INTERVAL:
             paused = self._ask_management(lambda management: management.paused()) or set()
             for queue in queues:
-                sampled_figures = control.sampled(samples, queue, paused=queue in paused)
+                sampled_figures = control.sampled(samples, queue, paused=queue in paused or ALL_QUEUES in paused)
                 if sampled_figures is not None:
                     answers[queue] = sampled_figures
         if unsampled := [queue for queue in queues if queue not in answers]:
-            answers |= self._inspect(unsampled, control.all_figures, unsampled, self._declared)
+            answers |= self._inspect([*unsampled, ALL_QUEUES], control.all_figures, unsampled, self._declared)
         counted = {queue: figures for queue, figures in answers.items() if isinstance(figures, Figures)}
         consumers = {queue: figures.consumers for queue, figures in counted.items()}
         workers = self._count_workers(consumers, age=SAMPLE_INTERVAL if len(unsampled) < len(queues) else 0.0)
@@ -362,6 +363,9 @@ class RabbitMQBroker(Broker):
 
     def set_paused(self, queue: str, paused: bool) -> None:
         self._request(notices.set_paused, queue, paused)
+
+    def is_paused(self, queue: str) -> bool:
+        return bool(self._inspect([queue], notices.is_paused, queue))
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Keeps, requeues or drops each dead letter as ``judge`` decides, and returns the number for each action.

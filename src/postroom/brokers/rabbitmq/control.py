@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback
 from postroom.brokers.interface.dead_letters import SweepAction
@@ -61,11 +62,13 @@ async def all_figures(
     """Returns each queue's metrics, or the BrokerError that counting it raised. Also verifies the declarations of the
     queues that are not in the set ``declared``, and adds them to it."""
     slots = asyncio.Semaphore(MAX_CONCURRENT_COUNTS)
+    are_all_paused = bool(await notices.is_paused(connection, ALL_QUEUES))
 
     async def figures_or_error(queue: str) -> Figures | BrokerError:
         async with slots:
             try:
-                return await _read_figures(connection, queue, declared)
+                figures = await _read_figures(connection, queue, declared)
+                return structs.replace(figures, paused=figures.paused or are_all_paused)
             except BrokerError as error:
                 return error
 

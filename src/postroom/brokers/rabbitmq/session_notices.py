@@ -6,6 +6,7 @@ import time
 import msgspec
 
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.questions import CancelMode, CancelQuestion, ReportQuestion
 from postroom.brokers.session import Listener
 
@@ -40,9 +41,12 @@ class SessionNotices:
                 share.accept(shard)
             elif notice in self._subscriptions.queues:
                 self._subscriptions.realign(self._subscriptions.by_name[notice], fresh=True)
+            elif notice == ALL_QUEUES:
+                for queue in self._subscriptions.queues.values():
+                    self._subscriptions.realign(queue.main, fresh=True)
             return
         queues = notice.queues if isinstance(notice, ReportQuestion) else [notice.queue]
-        if self._subscriptions.by_name.keys().isdisjoint(queues):
+        if queues and self._subscriptions.by_name.keys().isdisjoint(queues):
             return
         if isinstance(notice, CancelQuestion) and notice.how == notices.WHEN_IT_ARRIVES:
             self._cancelled.add(CancelledEvent(notice.queue, notice.event), notice.requested_at or time.time())

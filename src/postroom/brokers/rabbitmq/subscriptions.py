@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from postroom.base.policy.key_rules import KeyRules, Throttle
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.session import KeyDemand, Listener
 from postroom.errors import BrokerError, SettingsError
 
@@ -280,21 +281,25 @@ class Subscriptions:
             for part in queue.parts:
                 part.look_for_urgent()
             was_paused = pause.is_paused
-            marker = topology.marker(subscription.queue)
-            is_paused = partial(notices.is_paused, connection, subscription.queue)
-            paused = await self.link.absences.unless_missing(("exchange", marker), connection, is_paused)
-            if paused is None:
-                self.link.warn_once(
-                    f"this account may not read {marker!r}, so its queue's jobs run even while it is paused"
-                )
-            pause.is_paused = paused or False
+            are_all_paused = await self._has_marker(ALL_QUEUES, connection)
+            pause.is_paused = are_all_paused or await self._has_marker(subscription.queue, connection)
             for shard in queue.shards:
                 shard.pause.is_paused = pause.is_paused
                 self.realign(shard)
             if pause.is_paused and not was_paused:
                 await subscription.align(connection)
+                for shard in queue.shards:  # A later delivery would tell the listener that the pause has ended.
+                    await self.align(shard, fresh=False)
                 pause.is_reported = True
                 self.listener.on_pause(subscription.queue)
             elif pause.is_reported and not pause.is_paused:
                 pause.is_reported = False
                 self.listener.on_resume(subscription.queue)
+
+    async def _has_marker(self, queue: str, connection: AMQPConnection) -> bool:
+        marker = topology.marker(queue)
+        is_paused = partial(notices.is_paused, connection, queue)
+        paused = await self.link.absences.unless_missing(("exchange", marker), connection, is_paused)
+        if paused is None:
+            self.link.warn_once(f"this account may not read {marker!r}, so jobs run even during that pause")
+        return bool(paused)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from postroom.base.databases.batches import Batches
 from postroom.base.wire.headers import key, supersedes, urgent
 from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import end_of_prefix
 from postroom.base.wire.stream import Entry, PageCallback, StreamReader
@@ -54,6 +55,8 @@ if TYPE_CHECKING:
     from .replies import SQLiteReplies
 
 PURGE_BATCH_SIZE = 5000  # publishers get the write lock between batches
+
+_ALL_SOCKETS = "SELECT socket FROM holds WHERE socket IS NOT NULL"
 
 
 class SQLiteBroker(TableBroker):
@@ -148,7 +151,7 @@ class SQLiteBroker(TableBroker):
         if not isinstance(question, ReportQuestion) and is_for_holder(question):
             rows = self._rows(HOLDERS, question.queue, question.event)
         else:
-            rows = self._rows("SELECT socket FROM holds WHERE socket IS NOT NULL")
+            rows = self._rows(_ALL_SOCKETS)
         from . import questions  # a process that only publishes asks nobody
 
         questions.ask(self.path, {socket for (socket,) in rows}, question, seconds, take)
@@ -182,8 +185,17 @@ class SQLiteBroker(TableBroker):
             connection.execute("UPDATE queues SET paused = ? WHERE id = ?", (int(paused), number))
             if not paused:
                 connection.execute("DELETE FROM held_queues WHERE queue = ?", (number,))
-            sockets = wake.subscribed(connection, number)
+            if queue == ALL_QUEUES:
+                connection.execute(
+                    "INSERT OR IGNORE INTO deleted_queues VALUES (?)", (number,)
+                )  # It is never listed.
+                sockets = [socket for (socket,) in connection.execute(_ALL_SOCKETS)]
+            else:
+                sockets = wake.subscribed(connection, number)
         wake.notify(self.path, sockets, wake.ANYTHING, len(sockets))
+
+    def is_paused(self, queue: str) -> bool:
+        return bool(self._rows("SELECT 1 FROM queues WHERE name = ? AND paused = 1", queue))
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
         with self._writing() as connection:

@@ -18,6 +18,7 @@ from postroom.brokers.tables.controls import (
 )
 
 from .lines import escaped_key, unescaped_key
+from .pauses import IS_PAUSED
 from .schema import CONTROL_STATEMENTS, declare
 from .statements import LINE_ROW
 
@@ -29,7 +30,7 @@ VALUES (?1, ?2, ?3, ?4, ?5, ?6,
 {ON_CONFLICT}
 """  # noqa: S608
 _EXPIRE: Final = "DELETE FROM controls INDEXED BY controls_restored WHERE value IS NULL AND version < ? AND queue = ?"
-_QUEUE_CLOSURE: Final = "SELECT paused, until FROM queues LEFT JOIN held_queues ON queue = id WHERE name = ?"
+_QUEUE_CLOSURE: Final = f"SELECT {IS_PAUSED}, until FROM queues LEFT JOIN held_queues ON queue = id WHERE name = ?"  # noqa: S608
 _TIMED_LINES: Final = """
 SELECT key, state FROM lines WHERE queue = (SELECT id FROM queues WHERE name = ?) AND timer IS NOT NULL
 ORDER BY timer DESC LIMIT ?

@@ -8,7 +8,7 @@ from typing import Final
 from postroom.brokers.tables.broker import EXACT, Statements
 
 from .deletion import EXISTING_QUEUES
-from .pauses import IS_OPEN
+from .pauses import IS_OPEN, IS_PAUSED
 from .schema import BLOCKED, DELAYED, IN_HAND, IS_TIMED, NEXT_URGENT, NOW, READY, TIMED_DUE
 
 _QUEUE: Final = "(SELECT id FROM queues WHERE name = ?1)"
@@ -131,7 +131,7 @@ FROM wanted JOIN held ON queue = wanted.id
 UNION ALL SELECT name, 'dead', {_estimate("dead WHERE queue = wanted.id")}, NULL FROM wanted
 UNION ALL SELECT name, 'consumers', count(*), NULL
 FROM wanted JOIN subscriptions ON queue = wanted.id WHERE hold NOT IN {_DEAD_SESSIONS} GROUP BY name
-UNION ALL SELECT name, 'paused', paused, NULL FROM wanted
+UNION ALL SELECT name, 'paused', {IS_PAUSED}, NULL FROM wanted
 UNION ALL SELECT name, 'held_for', until - {NOW} + 1, NULL
 FROM wanted JOIN held_queues ON queue = wanted.id WHERE until > {NOW}
 """  # noqa: S608

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -13,7 +12,6 @@ from postroom.base.system.threads import in_background
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.core.queues.groups import Groups, excluded_queues, expand_groups, groups_of
 from postroom.core.queues.ownership import Owners, claim_queues, describe_foreign_queues, unclaimed_queues
@@ -123,11 +121,9 @@ def _claim(broker: Broker, queues: list[QueueDeclaration], project: list[str]) -
     """Like ``claim_queues``, but the new queue of a Django task first inherits the pause of its shared queue, where
     the task's calls have waited until now."""
     for queue in queues:
-        if queue.declared_by is DeclaredBy.DJANGO_TASKS and queue.companions:
-            with suppress(MissingQueue):
-                if broker.figures(queue.name).paused:
-                    for own_queue in unclaimed_queues(broker, queue.companions):
-                        broker.pause(own_queue)
+        if queue.declared_by is DeclaredBy.DJANGO_TASKS and queue.companions and broker.is_paused(queue.name):
+            for own_queue in unclaimed_queues(broker, queue.companions):
+                broker.pause(own_queue)
     return claim_queues(broker, [queue.name for queue in queues], project)
 
 

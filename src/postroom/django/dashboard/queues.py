@@ -18,8 +18,9 @@ from postroom.operate.events.cancel import IncompletePurge, purge_queue
 from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.periods import Period
-from postroom.operate.queue_names import require_queue, with_task_queues
+from postroom.operate.queue_names import require_queue, with_parts
 
+from . import pausing
 from .chart import build_charts, get_period
 from .consumers import MAX_COMPARED, build_consumers_context, build_failure_rows, build_running_context
 from .enqueue import build_enqueue_url
@@ -132,16 +133,12 @@ def _change_queue(request: HttpRequest, queue: str) -> HttpResponse:
     require_queue(broker, queue)
     if "limits" in request.POST:
         return _change_limits(request, broker, queue)
-    changed_queues = with_task_queues(queue)
+    changed_queues = with_parts(broker, queue)
     try:
         if "pause" in request.POST:
-            for name in changed_queues:
-                broker.pause(name)
-                record_action(request, "pause", name, f"paused {name}")
+            pausing.pause(request, broker, queue, changed_queues)
         elif "resume" in request.POST:
-            for name in changed_queues:
-                broker.resume(name)
-                record_action(request, "resume", name, f"resumed {name}")
+            pausing.resume(request, broker, queue, changed_queues)
             _await_consumers(broker, queue)
         elif event := request.POST.get("stop"):
             stop_event(request, queue, event)

@@ -53,6 +53,7 @@ class AuditEntry(Struct, frozen=True):
         queue: The queue that was changed. It is empty if the change concerns several queues or none.
         what: A description that completes the sentence "Ada has …".
         key: The key that was changed. Only those who may see payloads may see it.
+        named: For a pause, the queue or group that the operator has named, of which ``queue`` may be a part.
     """
 
     id: str
@@ -65,10 +66,19 @@ class AuditEntry(Struct, frozen=True):
     what: str
     reason: str = ""
     key: str = ""
+    named: str = ""
 
 
 def record_change(
-    broker: Broker, actor: Actor, action: str, queue: str, description: str, reason: str = "", *, key: str = ""
+    broker: Broker,
+    actor: Actor,
+    action: str,
+    queue: str,
+    description: str,
+    reason: str = "",
+    *,
+    key: str = "",
+    named: str = "",
 ) -> None:
     """Records a change that has been made. If that fails or takes longer than ``TIMEOUT``, it logs the entry as a
     warning and returns, so that the audit log never stands in the way of a repair."""
@@ -83,6 +93,7 @@ def record_change(
         what=safe(description[:MAX_TEXT_LENGTH]),
         reason=safe(reason.strip()[:MAX_TEXT_LENGTH]),
         key=safe(key),
+        named=named,
     )
     try:
         in_background(lambda: _store(broker, entry)).result(TIMEOUT)

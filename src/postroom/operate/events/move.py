@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from postroom.base.wire.headers import REPLY_TO, without_request
 from postroom.base.wire.message import Message
-from postroom.base.wire.reserved_names import SCHEDULES
+from postroom.base.wire.reserved_names import ALL_QUEUES, SCHEDULES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.lines.closures import held_keys
@@ -83,8 +83,8 @@ def move_events(
             progress(total)
 
         target.declare(name, keys=name in keyed_queues)
-        if figures.paused:
-            target.pause(name)
+        for paused_name in filter(source.is_paused, (ALL_QUEUES, name)):
+            target.pause(paused_name)
         _copy_controls(source, target, summary)
         source.move_out(name, receive)
         if _wait_for_consumers(source, name, source.figures(name)).ready:  # a reader may have hidden them

@@ -278,6 +278,7 @@ class StatusReporter:
             former_releases=self._releases.former(now),
             reloading=self._reload_state.is_loading,
             draining=queue.subscription.is_draining,
+            paused=not queue.is_subscribed or (queue.subscription.paused and not self._holds.seconds_left(queue)),
         )
         return queue.recovery.add_to(report)
 

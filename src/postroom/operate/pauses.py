@@ -1,0 +1,163 @@
+"""Pauses and resumes queues for the commands and the dashboard, and finds out whether the workers have stopped.
+
+``name`` is what the operator has named: a queue, a group or ``ALL_QUEUES``. ``queues`` are those that it stands for.
+"""
+
+import time
+from collections import defaultdict
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.formatting import describe_duration, pluralize
+from postroom.base.policy.report import ConsumerReport
+from postroom.base.wire.reserved_names import ALL_QUEUES
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures, MissingQueue
+from postroom.brokers.merged_reports import expanded
+from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, ReportQuestion
+from postroom.errors import BrokerError
+from postroom.operate.events.audit import Actor, AuditEntry, latest_pauses, record_change
+from postroom.operate.queue_names import known_queues
+
+CONFIRM_TIMEOUT: Final = 5.0
+"""Seconds in which the workers must confirm a pause."""
+BROADCAST_TIMEOUT: Final = 0.5
+"""Seconds for one round of answers on a broker that cannot tell when all workers have answered."""
+POLL_INTERVAL: Final = 0.2
+
+
+class Activity(Struct, frozen=True):
+    """What the workers of paused queues still do.
+
+    Attributes:
+        busy: The reports of the workers that run jobs.
+        unknown: A sentence for each reason why jobs may still start, or may run unseen.
+    """
+
+    busy: list[ConsumerReport]
+    unknown: list[str]
+
+
+def pause(broker: Broker, name: str, queues: list[str], actor: Actor, reason: str) -> AuditEntry | None:
+    """Pauses the queues. One that is paused already keeps its operator, time and reason. If that holds for all of
+    them, it returns the earlier pause. Follow it with ``PauseWatch.wait``. Raises BrokerError."""
+    paused_before = [queue for queue in queues if broker.is_paused(queue)]
+    for queue in queues:  # This comes first, so that a slow audit log does not delay the pause.
+        broker.pause(queue)
+    earlier = _find_pauses(broker, paused_before)
+    kept = []
+    for queue in queues:
+        first = earlier.get(queue)
+        if first is not None and first.named in ("", name, *queues):
+            kept.append(first)
+            continue
+        # A queue that was paused as a part of something larger gets a pause of its own, which outlasts that.
+        first_reason = "" if first is None else first.reason
+        record_change(broker, actor, "pause", queue, f"paused {subject(queue)}", reason or first_reason, named=name)
+    return kept[0] if len(kept) == len(queues) else None
+
+
+def resume(broker: Broker, name: str, queues: list[str], actor: Actor, reason: str) -> list[str]:
+    """Resumes the queues, except for the parts that somebody has paused separately, which it returns. Raises
+    BrokerError."""
+    pauses = _find_pauses(broker, [queue for queue in queues if queue != name and broker.is_paused(queue)])
+    kept = [queue for queue, entry in pauses.items() if entry.named != name and entry.named in queues]
+    for queue in queues:
+        if queue not in kept:
+            broker.resume(queue)
+            record_change(broker, actor, "resume", queue, f"resumed {subject(queue)}", reason)
+    return kept
+
+
+def _find_pauses(broker: Broker, queues: list[str]) -> dict[str, AuditEntry]:
+    try:
+        return latest_pauses(broker, queues)
+    except BrokerError:  # The audit log never stands in the way of a repair.
+        return {}
+
+
+def subject(name: str) -> str:
+    return "all queues" if name == ALL_QUEUES else name
+
+
+def describe_pause(entry: AuditEntry) -> str:
+    """Returns when, by whom and why, as words that follow "was paused"."""
+    reason = f'The reason was "{entry.reason}".' if entry.reason else "No reason was given."
+    return f"{describe_duration(time.time() - entry.at)} ago by {entry.who}. {reason}"
+
+
+class PauseWatch:
+    """Asks the workers of these queues whether they have stopped. Create it before the pause: a broker that does not
+    know its workers counts them only while they take jobs."""
+
+    def __init__(self, broker: Broker, queues: list[str]) -> None:
+        self._broker = broker
+        self._covers_all = ALL_QUEUES in queues
+        self._queues = known_queues(broker) if self._covers_all else queues
+        self._expected = {} if broker.knows_consumers else broker.consumer_counts(self._queues)
+        self._answered: defaultdict[str, set[str]] = defaultdict(set)  # the workers of each queue, in any round
+
+    def wait(self, idle_timeout: float | None = None) -> Activity:
+        """Waits up to ``CONFIRM_TIMEOUT`` until no worker starts a job. With ``idle_timeout``, it waits for so many
+        seconds instead, and until no job runs. Returns what it has seen last."""
+        deadline = time.monotonic() + (CONFIRM_TIMEOUT if idle_timeout is None else idle_timeout)
+        while True:
+            try:
+                activity = self._look()
+            except BrokerError as error:
+                activity = Activity([], [str(error)])
+            awaits_jobs = idle_timeout is not None and bool(activity.busy)
+            if not (activity.unknown or awaits_jobs) or time.monotonic() >= deadline:
+                return activity
+            time.sleep(POLL_INTERVAL)
+
+    def _look(self) -> Activity:
+        reports_by_queue = self._ask()
+        queues = sorted({*self._queues, *reports_by_queue})
+        unknown = []
+        if not self._queues and not self._broker.lists_queues:
+            unknown.append("RabbitMQ cannot list its queues, so name the application with --app to count its workers")
+        unconfirmed = []
+        for queue, figures in self._broker.all_figures(queues).items():
+            if isinstance(figures, Figures):
+                if not self._is_confirmed(queue, figures, reports_by_queue[queue]):
+                    unconfirmed.append(queue)
+            elif not isinstance(figures, MissingQueue):
+                raise figures
+        if unconfirmed:
+            others = f" and {pluralize(len(unconfirmed) - 1, 'other queue')}" if unconfirmed[1:] else ""
+            unknown.append(
+                f"a worker of {unconfirmed[0]}{others} has not confirmed the pause, and may still run jobs. "
+                "It may be frozen or disconnected, or run an earlier release of Postroom"
+            )
+        busy = [report for queue in queues for report in reports_by_queue[queue] if report.in_hand]
+        return Activity(busy, unknown)
+
+    def _ask(self) -> defaultdict[str, list[ConsumerReport]]:
+        reports: dict[tuple[str, str], ConsumerReport] = {}
+
+        def take(consumer: str, answer: Answer) -> bool:
+            for report in expanded(answer) if isinstance(answer, list) else ():
+                if self._covers_all or report.queue in self._queues:
+                    reports[consumer, report.queue] = report
+            return False
+
+        question = ReportQuestion([] if self._covers_all else self._queues, accepts_merged=True)
+        self._broker.ask(question, ANSWER_TIMEOUT if self._broker.knows_consumers else BROADCAST_TIMEOUT, take)
+        reports_by_queue = defaultdict(list)
+        for report in reports.values():
+            reports_by_queue[report.queue].append(report)
+            self._answered[report.queue].add(report.consumer)
+        return reports_by_queue
+
+    def _is_confirmed(self, queue: str, figures: Figures, reports: list[ConsumerReport]) -> bool:
+        """Returns whether these workers start no more jobs of the queue, and the broker knows of no others."""
+        if any(not report.paused or report.prefetched for report in reports):
+            return False
+        held_counts = [report.in_hand + report.lines.total for report in reports]
+        if self._broker.knows_consumers:  # A worker that is stopping shows only in ``in_hand``.
+            active_count = sum(not report.stopping for report in reports)
+            return figures.consumers <= active_count and (figures.in_hand or 0) <= sum(held_counts)
+        holder_count = sum(count > 0 for count in held_counts)
+        return figures.consumers <= holder_count and len(self._answered[queue]) >= self._expected.get(queue, 0)
