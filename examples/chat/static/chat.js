@@ -49,10 +49,13 @@ document.addEventListener("live:event", ({ detail }) => inTurn(() => on[detail.t
 for (const badge of document.querySelectorAll("[data-unread][hidden]")) close(`channel:${badge.dataset.unread}`);
 
 let late;
+let signedOut = false; // or somebody else has signed in
 document.addEventListener("live:state", ({ detail }) => {
   const connected = detail === "connected";
+  signedOut = detail === "logged out";
   clearTimeout(late); // going to another page is no reason to alarm anybody
   const banner = document.querySelector(".offline");
+  banner.textContent = signedOut ? banner.dataset.signedOut : banner.dataset.offline;
   if (connected) banner.hidden = true;
   else late = setTimeout(() => (banner.hidden = false), 2000);
 });
@@ -62,6 +65,7 @@ for (const name of ["live:reload", "live:revoked"]) {
   document.addEventListener(name, (event) => {
     if (!composer?.text.value) return;
     event.preventDefault();
+    if (signedOut) return;
     refresh(".lines");
     refresh(".channels");
   });
@@ -190,6 +194,10 @@ if (composer) {
     composer.requestSubmit();
   });
   composer.addEventListener("submit", (event) => {
+    if (signedOut) {
+      document.querySelector(".offline").hidden = false;
+      return event.preventDefault(); // the draft stays
+    }
     if (!window.live || !("latest" in log.dataset)) return; // then the server sends the page with the message
     event.preventDefault();
     if (composer.text.value.trim()) live.publish("message_sender", { channel, text: composer.text.value });
