@@ -29,6 +29,7 @@ MAY_EXTEND = {
     "processors.erasing": "it is the extension of the apps",
     "processors.tasks": "it declares work as @job does",
     "processors.mailings": "only the attempt has the name of a job on a shared queue",
+    "processors.email.workers": "it has the history keep the recipients and the server's reply",
     "processors.push.workers": "once=True would keep a transaction open while a single push is sent",
 }
 OPEN_TO_TASKS = (

@@ -12,8 +12,8 @@ To attach to the core
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``settings_without_broker`` is for code that must work without one.
-    ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a
-    synchronous handler await something.
+    ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
+    history. ``await_on_loop`` lets a synchronous handler await something.
 To declare a queue
     ``OPTIONS`` defines each option with its ``Scope``, and ``option_names`` lists those of an ``Api``. Their typed
     signatures are ``QueueOptions`` and ``HandlerDecorator``. ``resolve_queue`` finds or declares a handler's queue.
@@ -119,6 +119,7 @@ __all__ = [
     "Stage",
     "StatementScope",
     "StatementWatch",
+    "StepReport",
     "SweepAction",
     "Transaction",
     "Transactions",
@@ -201,6 +202,7 @@ __all__ = [
 if TYPE_CHECKING:
     from postroom.base.system.threads import ServiceThread, gate
     from postroom.base.text.advice import DeclaredBy, OptionPlace
+    from postroom.base.wire.steps import StepReport
     from postroom.brokers.base import Broker
     from postroom.brokers.connect import check_broker_url
     from postroom.brokers.interface.dead_letters import SweepAction
@@ -362,6 +364,7 @@ else:
             ".core.queues.project": ("is_own_package",),
             ".base.system.threads": ("ServiceThread", "gate"),
             ".base.text.advice": ("DeclaredBy", "OptionPlace"),
+            ".base.wire.steps": ("StepReport",),
             ".core.queues.merging": ("USE_A_GROUP", "inherit_options", "merge_jobs"),
             ".core.queues.option_table": ("OPTIONS", "Api", "Scope", "option_names"),
             ".core.queues.specification": ("Specification",),

@@ -144,7 +144,9 @@ def _format_attempt(attempt: RecordedAttempt) -> list[str]:
         outcome += f" at step {attempt.step}"
     when = f"{format_time(attempt.started)}, {format_duration(attempt.seconds)}"
     head = f"attempt {attempt.attempt}: {outcome}, {when} on {attempt.host}{release}"
-    output = safe_lines("\n".join([*map(_format_line, attempt.log), attempt.traceback or attempt.error]))
+    output = safe_lines(
+        "\n".join([*map(_format_line, attempt.log), attempt.traceback or attempt.error or attempt.reply])
+    )
     return ["", safe(head), *indent_lines(output)]
 
 

@@ -1,5 +1,7 @@
 """Finds jobs by an id, an order or a customer: ready, delayed, running, finished and dead ones, and flows.
 
+An email address also finds the emails that were sent to it, with the mail server's reply.
+
 TEXT is an id or its first 6 or more characters, a whole word or value in a payload or an error, or FIELD=VALUE. A *
 at either end stands for any text, and is needed if TEXT stops within an id's final digits. The command says what it
 could not search. ``--retry``, ``--cancel`` and ``--drop`` show a preview, and then change every match that they
@@ -13,6 +15,7 @@ from typing import Any
 from postroom.base.formatting import (
     UNKNOWN,
     first_line,
+    format_duration,
     format_payload,
     format_time,
     payload_fields,
@@ -23,6 +26,7 @@ from postroom.base.formatting import (
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, show
+from postroom.base.wire.mail import RECIPIENT
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
@@ -69,6 +73,7 @@ def add_arguments(parser: Any) -> None:
         help="only finished attempts with this outcome; failed includes dead",
     )
     parser.add_argument("--release", metavar="NAME", default="", help="only finished attempts of this release")
+    parser.add_argument("--slowest", action="store_true", help="only finished attempts, the longest first")
     add_time_range(parser, "jobs that ended, died, started, first failed or were enqueued (by their state)")
     parser.add_argument(
         "-n", metavar="N", type=positive, default=20, help="hits shown per state; %(default)s by default"
@@ -93,6 +98,8 @@ def run(args: Any) -> int:
         raise UsageError(f"which jobs? --{args.action} needs a TEXT, --queue Q, --name NAME, --since or --until")
     if (args.outcome or args.release) and args.state and not history_states(args.state):
         raise UsageError("--outcome and --release find only finished attempts: leave them out, or leave out --state")
+    if args.slowest and (args.action or not history_states(args.state or SEARCH_STATES)):
+        raise UsageError("--slowest finds only finished attempts: leave it out, or leave out --state and the action")
     time_range = announce_time_range(args)
     broker = broker_for(args)
     if args.queue:
@@ -102,7 +109,14 @@ def run(args: Any) -> int:
         states = history_states(states)
     outcome = args.outcome or ""
     query = SearchQuery(
-        args.text.strip(), args.queue, states, args.name, outcome, release=args.release, time_range=time_range
+        args.text.strip(),
+        args.queue,
+        states,
+        args.name,
+        outcome,
+        release=args.release,
+        slowest=args.slowest,
+        time_range=time_range,
     )
     if args.action:
         return _preview_and_apply(broker, query, args)
@@ -111,8 +125,10 @@ def run(args: Any) -> int:
     return 0
 
 
-def hit_table(hits: list[SearchHit]) -> str:
+def hit_table(hits: list[SearchHit], *, with_durations: bool = False) -> str:
     heads = ("STATE", "QUEUE", "ID", "TIME", "ERROR", "PAYLOAD")
+    if with_durations:
+        return table(("TOOK", *heads), [[format_duration(hit.seconds), *_row(hit)] for hit in hits], fit=True)
     return table(heads, [_row(hit) for hit in hits], fit=True)
 
 
@@ -120,7 +136,8 @@ def hit_fields(hit: SearchHit) -> dict[str, Any]:
     """Returns a hit for JSON output."""
     names = "queue", "id", "name", "state", "detail", "at", "attempt", "error", "seconds", "host", "fields", "step"
     body = {"payload": None} if hit.body is None else payload_fields(Message(hit.id, hit.body, {}, time.time()))
-    return {name: getattr(hit, name) for name in names} | body
+    reply = {"reply": hit.reply} if hit.reply else {}
+    return {name: getattr(hit, name) for name in names} | reply | body
 
 
 def _row(hit: SearchHit) -> list[str]:
@@ -128,7 +145,10 @@ def _row(hit: SearchHit) -> list[str]:
     error = truncate(first_line(exception), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
     content = truncate(fields, MAX_PAYLOAD_LENGTH) or UNKNOWN
-    if hit.body is not None:
+    if hit.reply:  # The error has no more than the reply, which needs the room.
+        error = UNKNOWN
+        content = safe(f"to {hit.fields.get(RECIPIENT, UNKNOWN)}: {hit.reply}")
+    elif hit.body is not None:
         content = truncate(format_payload(hit.body), MAX_PAYLOAD_LENGTH)
     return [hit_phase(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]
 
@@ -142,7 +162,7 @@ def _show(result: SearchResult, args: Any, nothing: str) -> None:
             qualifier = "at least " if state in result.more else ""
             notes.append(f"{state}: {args.n:,} of {qualifier}{number:,} are shown; -n N shows more")
     if "finished" in result.more:
-        notes.append("finished: there are older attempts; -n N shows more")
+        notes.append(f"finished: there are {'further' if args.slowest else 'older'} attempts; -n N shows more")
     notes.extend(safe(gap) for gap in result.gaps)
     if result.timed_out:
         notes.append("The search ran out of time. To search for longer, add --timeout SECONDS.")
@@ -150,7 +170,7 @@ def _show(result: SearchResult, args: Any, nothing: str) -> None:
         for hit in result.hits:
             show(json_line(hit_fields(hit)))
     else:
-        show(hit_table(result.hits) or nothing, end="\n\n" if notes else "\n")
+        show(hit_table(result.hits, with_durations=args.slowest) or nothing, end="\n\n" if notes else "\n")
     for note in notes:
         show(note, file=sys.stderr if args.json else sys.stdout)
 

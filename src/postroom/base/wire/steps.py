@@ -64,6 +64,8 @@ class StepReport(Struct, array_like=True):
         timeline: The steps of a flow that has ended.
         failed_steps: The failed steps of the timeline, except large parallel steps of which most items succeeded.
         error_type: The type of the step's own exception, if the attempt has failed with its ``StepFailed``.
+        fields: Further values by which the history finds the attempt. A handler that is no flow may report these too.
+        reply: What the server that the handler has called has answered.
     """
 
     step: str = ""
@@ -72,6 +74,8 @@ class StepReport(Struct, array_like=True):
     timeline: tuple[RecordedStep, ...] = ()
     failed_steps: list[str] = []
     error_type: str = ""
+    fields: dict[str, list[str]] = {}
+    reply: str = ""
 
 
 def base_name(checkpoint: str) -> str:

@@ -58,6 +58,8 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     because it was a request that failed, and of a job that a flow has given up. Whoever cancels a waiting event
     records that as such an attempt. Whoever requeues a dead letter records that as a ``retried`` attempt without a
     duration and a ``pid``.
+
+    ``reply`` is the mail server's answer to an attempt to send a mail.
     """
 
     queue: str
@@ -83,6 +85,7 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     timeline: tuple[RecordedStep, ...] = ()
     final: str = ""
     headers: Headers | None = None
+    reply: str = ""
 
     @property
     def has_failed(self) -> bool:
@@ -120,7 +123,7 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     @property
     def has_details(self) -> bool:
         """Whether the attempt has anything that may quote its payload."""
-        texts = self.error or self.fields or self.log or self.traceback or self.step or self.timeline
+        texts = self.error or self.fields or self.log or self.traceback or self.step or self.timeline or self.reply
         return bool(texts) or self.payload is not None
 
 

@@ -9,6 +9,7 @@ from operator import attrgetter
 from typing import Final
 
 import msgspec
+from msgspec import Struct
 
 from postroom.brokers.segments import BUCKETS, Segment, range_key
 from postroom.errors import BrokerError
@@ -21,6 +22,17 @@ MAX_BYTES: Final = 256_000  # of one segment before it is compressed, unless it 
 DETAILS: Final = "\0details"
 """The key of the segments from which something may have to be erased."""
 
+
+class _Duration(Struct, array_like=True, gc=False):
+    """The beginning of a ``RecordedAttempt``."""
+
+    queue: msgspec.Raw
+    id: msgspec.Raw
+    ended: float
+    seconds: float | None
+
+
+_decode_durations = msgspec.msgpack.Decoder(list[_Duration]).decode
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[RecordedAttempt]).decode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -43,12 +55,18 @@ def pack(attempts: Sequence[RecordedAttempt], mergeable: bool = True) -> Iterato
         yield Segment(part[0].queue, min(end_times), max(end_times), hour, _keys(part), body, *_id_range(part))
 
 
-def unpack(body: bytes, hint: str | None = None) -> list[RecordedAttempt]:
+def unpack(body: bytes, hint: str | None = None, min_seconds: float = 0.0) -> list[RecordedAttempt]:
     """Returns the attempts of a segment. With a ``hint``, it may leave out those that do not contain this text,
-    ignoring case, which is several times faster. Raises BrokerError if the segment is damaged."""
+    ignoring case, which is several times faster. So is leaving out those that took less than ``min_seconds``. Raises
+    BrokerError if the segment is damaged."""
     try:
         encoded = zlib.decompress(body)
-        if hint and hint.isascii():
+        if min_seconds:
+            durations = enumerate(_decode_durations(encoded))
+            positions = [position for position, attempt in durations if (attempt.seconds or 0.0) >= min_seconds]
+            raw_attempts = _split(encoded) if positions else []
+            encoded = _encode([raw_attempts[position] for position in positions])
+        elif hint and hint.isascii():
             text = hint.lower().encode()
             candidates = [raw_attempt for raw_attempt in _split(encoded) if text in bytes(raw_attempt).lower()]
             # If nothing matches, the stored value may equal the hint only after case folding, as "ß" equals "ss".

@@ -141,13 +141,16 @@ class HistoryRecorder:
             attempt.step = report.step
             attempt.ending = report.ending
             attempt.timeline = report.timeline
+            attempt.fields = report.fields
+            attempt.reply = report.reply
+            size += len(report.reply) + sum(len(value) for values in report.fields.values() for value in values)
             size += sum(ATTEMPT_BYTES + len(row.error) for step in report.timeline for row in (step, *step.parts))
         should_write = self._buffer.add(attempts, size)
         if should_write:
             self._wake.set()
 
     def annotate(self, event: Delivery, report: StepReport) -> None:
-        """Adds a flow's report to the attempt of this event, which must be the next that is recorded."""
+        """Adds a handler's report to the attempt of this event, which must be the next that is recorded."""
         self._annotation = _Annotation(event, report)
 
     def logged(self, queue: str, event_id: str, lines: list[LogLine]) -> None:

@@ -2,6 +2,7 @@
 
 import copy
 import hashlib
+import heapq
 import math
 import re
 import time
@@ -9,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Final
 
@@ -16,6 +18,7 @@ from msgspec import structs
 
 from postroom.base.settings import HISTORY_OFF, HistoryOptions
 from postroom.base.wire.error_info import ErrorInfo
+from postroom.base.wire.mail import status_of
 from postroom.base.wire.message import Message, new_id, time_in_id
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import RecordedStep
@@ -55,7 +58,7 @@ class HistoryStore:
     """The history of the consumers of ``broker``. Any thread may call the methods, which raise BrokerError.
 
     ``keeps_details`` is false for a stream. Nothing can be erased from it, so it gets only digests of the fields'
-    values and the types of exceptions, and no payloads or log lines."""
+    values, the types of exceptions and the status of replies, and no payloads or log lines."""
 
     def __init__(self, broker: Broker, options: HistoryOptions) -> None:
         self.options = options
@@ -149,6 +152,54 @@ class HistoryStore:
                 return [_reveal_value(attempt, stored_value, value) for attempt in matches]
         raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
 
+    def slowest(
+        self,
+        queues: Collection[str] | None,
+        since: float,
+        until: float,
+        *,
+        name: str | None,
+        value: str | None,
+        accepts: Callable[[RecordedAttempt], bool],
+        limit: int,
+        deadline: float,
+    ) -> tuple[list[RecordedAttempt], float | None]:
+        """Returns the longest attempts of a period that ``accepts`` selects, slowest first. ``name`` narrows what is
+        read. From a stream, an attempt has ``value`` in the place of its digest, and no other fields.
+
+        It reads backwards until the monotonic ``deadline``. If that comes first, it also returns the time up to which
+        attempts were not read."""
+        if self.options.url == HISTORY_OFF:
+            return [], None
+        since = max(since, self._horizon())
+        key = None if name is None else packing.hashed(packing.kind_key(None, name))
+        digest = None if value is None else _digest(value)
+        slowest: list[RecordedAttempt] = []
+        seen_ids: set[int] = set()
+        for _ in range(MAX_RESTARTS):
+            candidates = sorted(self._tables.candidates(key, since, until), key=itemgetter(2), reverse=True)
+            unread = [
+                (id, last) for id, queue, last in candidates if id not in seen_ids and (not queues or queue in queues)
+            ]
+            for start in range(0, len(unread), _SEGMENTS_PER_READ):
+                if seen_ids and time.monotonic() >= deadline:
+                    return slowest, unread[start][1]
+                bodies = self._tables.bodies([id for id, _ in unread[start : start + _SEGMENTS_PER_READ]])
+                seen_ids.update(bodies)
+                for body in bodies.values():
+                    min_seconds = _duration(slowest[-1]) if len(slowest) == limit else 0.0
+                    attempts = packing.unpack(body, min_seconds=min_seconds)
+                    if not self.keeps_details:
+                        attempts = [_reveal_value(attempt, digest, value) for attempt in attempts]
+                    attempts = [each for each in attempts if each.seconds is not None and since <= each.ended < until]
+                    attempts = list(islice(filter(accepts, sorted(attempts, key=_duration, reverse=True)), limit))
+                    if attempts:  # An attempt comes twice if its segment was merged meanwhile.
+                        by_cursor = {attempt.cursor: attempt for attempt in slowest + attempts}
+                        slowest = heapq.nlargest(limit, by_cursor.values(), key=_duration)
+            if all(id in seen_ids for id, _ in unread):
+                return slowest, None
+        raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
+
     def last_attempt(self, queue: str, event_id: str) -> RecordedAttempt | None:
         """Returns the attempt that decides how an event stands. It reads only what was recorded since the id was
         made."""
@@ -234,6 +285,15 @@ class HistoryStore:
                 erased = []
                 seen_ids = set()
         raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
+
+    def mark_erased(self, value: str) -> None:
+        """Notes in a stream, which keeps the value's digest, that searches must no longer find attempts by it."""
+        now = time.time()
+        self.append([], [GapRow(_digest(value), now, now, "", "")])
+
+    def erased_at(self, value: str) -> float:
+        """Returns the time of the latest ``mark_erased`` for a value, or 0."""
+        return self._tables.marked_at(_digest(value)) if isinstance(self._tables, StreamSegments) else 0.0
 
     def explain_missing_details(self) -> str:
         """Returns a clause that says how to have arguments and logs kept."""
@@ -364,6 +424,10 @@ def _tables_of(broker: Broker, url: str | None) -> SegmentTables:
     return broker.history_tables() or StreamSegments(broker)
 
 
+def _duration(attempt: RecordedAttempt) -> float:
+    return attempt.seconds or 0.0
+
+
 def _has_value(attempt: RecordedAttempt, field: str | None, value: str) -> bool:
     if not attempt.fields:
         return False
@@ -378,7 +442,16 @@ def _is_erased(attempt: RecordedAttempt) -> bool:
 
 def _without_details(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
     return structs.replace(
-        attempt, error=error, fields={}, payload=None, headers=None, log=[], traceback="", step="", timeline=()
+        attempt,
+        error=error,
+        fields={},
+        payload=None,
+        headers=None,
+        log=[],
+        traceback="",
+        step="",
+        timeline=(),
+        reply="",
     )
 
 
@@ -388,6 +461,7 @@ def _conceal_attempt(attempt: RecordedAttempt) -> RecordedAttempt:
     bare = _without_details(attempt, _conceal_error(attempt))
     bare.fields = {path: [_digest(value) for value in values] for path, values in attempt.fields.items()}
     bare.step = attempt.step
+    bare.reply = status_of(attempt.reply)
     bare.timeline = tuple(map(_conceal_step, attempt.timeline))
     return bare
 

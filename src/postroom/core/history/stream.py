@@ -102,6 +102,12 @@ class StreamSegments:
             began = [GapRow(BEGAN, 0, self._began, "before", "")] if self._writes else []
             return began + [gap for gap in self._gaps.values() if gap.kind]
 
+    def marked_at(self, id: str) -> float:
+        """Returns the time of the latest loaded row with this id, which need not be a gap, or 0."""
+        with self._lock:
+            self._load()
+            return self._gaps[id].since if id in self._gaps else 0.0
+
     def small(self) -> list[tuple[int, str, int]]:
         return []
 

@@ -12,6 +12,7 @@ from postroom.base.text.printable import safe, safe_json, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import QueueRole
+from postroom.base.wire.mail import RECIPIENT
 from postroom.base.wire.message import Message
 from postroom.extend import role_of
 from postroom.operate.events.calls import describe_call
@@ -25,12 +26,19 @@ MAX_PAYLOAD_LENGTH: Final = 20_000
 """Characters of a payload."""
 
 
-def build_hit_rows(hits: Iterable[SearchHit], is_readable: Callable[[str], bool]) -> list[dict[str, Any]]:
-    """Returns rows for ``hits.html``. ``is_readable`` says whether the user may see a queue's payloads."""
-    return [_build_hit_row(hit, with_payload=is_readable(hit.queue)) for hit in hits]
+def build_hit_rows(
+    hits: Iterable[SearchHit],
+    is_readable: Callable[[str], bool],
+    shows_recipients: Callable[[str], bool] = lambda queue: False,
+) -> list[dict[str, Any]]:
+    """Returns rows for ``hits.html``. The functions say what the user may see of a queue, as in ``SearchQuery``."""
+    return [
+        _build_hit_row(hit, with_payload=is_readable(hit.queue), with_recipients=shows_recipients(hit.queue))
+        for hit in hits
+    ]
 
 
-def _build_hit_row(hit: SearchHit, *, with_payload: bool) -> dict[str, Any]:
+def _build_hit_row(hit: SearchHit, *, with_payload: bool, with_recipients: bool) -> dict[str, Any]:
     name = hit.name
     error = format_error(extract_exception(hit.error, hit.step), with_payload=with_payload)
     step = ""
@@ -42,7 +50,8 @@ def _build_hit_row(hit: SearchHit, *, with_payload: bool) -> dict[str, Any]:
     else:
         step = safe(hit.step)
 
-    call = describe_call(hit.queue, name, hit.body, with_payload=with_payload, fields=hit.fields)
+    fields = None if with_recipients else hit.fields  # These have their own line.
+    call = describe_call(hit.queue, name, hit.body, with_payload=with_payload, fields=fields)
     traceback = ""
     if with_payload:
         traceback = safe_lines(h.text(hit.headers, h.TRACEBACK).rstrip())
@@ -66,6 +75,8 @@ def _build_hit_row(hit: SearchHit, *, with_payload: bool) -> dict[str, Any]:
         "parent_flow": safe(parent_flow_id),
         "error": truncate(error, PREVIEW_LENGTH),
         "traceback": traceback,
+        "recipients": truncate(safe(hit.fields.get(RECIPIENT, "")), PREVIEW_LENGTH) if with_recipients else "",
+        "reply": safe(hit.reply) if with_recipients else "",
     }
 
 

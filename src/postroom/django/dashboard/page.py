@@ -17,6 +17,7 @@ from postroom.base.formatting import first_line
 from postroom.base.policy.error_groups import without_details
 from postroom.base.text.printable import safe
 from postroom.base.version import VERSION
+from postroom.base.wire.mail import MAIL_QUEUES
 from postroom.django import permission
 from postroom.django.permission import View, allowed, visible_to
 from postroom.django.submissions import acts_once, read_notice, show_notice
@@ -131,6 +132,16 @@ def may_see_payloads(user: Any, queue: str) -> bool:
     if not isinstance(user, Visitor):
         return permission.may_see_payloads(user, queue)
     return bool(user.sees_payloads(queue)) if user.sees_payloads else permission.sees_payloads_by_default(user, queue)
+
+
+def may_see_recipients(user: Any, queue: str) -> bool:
+    """Returns whether this is a queue of outgoing mail, and the user may see its recipients and the server's replies.
+    The permission for payloads decides, but by default superusers may."""
+    if queue not in MAIL_QUEUES:
+        return False
+    if not isinstance(user, Visitor):
+        return permission.may_see_recipients(user, queue)
+    return bool(user.sees_payloads(queue)) if user.sees_payloads else user.is_superuser
 
 
 def may_change(user: Any, queue: str) -> bool:

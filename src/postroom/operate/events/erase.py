@@ -446,6 +446,8 @@ class _CoreEraser:
             left += self._history.describe_missed_parts()
             if not store.keeps_details and store.find(value=self._value.plain, limit=1):
                 left.append(f"The history in {store.where} keeps a hash of the value until it expires.")
+                if self._delete:
+                    store.mark_erased(self._value.plain)
             if store.find(id=self._value.plain, limit=1):
                 left.append("The value is the id of a job, which the history keeps until it expires.")
         with self._erasure.place("What a copied database holds back"):

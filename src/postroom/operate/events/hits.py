@@ -6,6 +6,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.mail import MAIL_QUEUES, RECIPIENT, read_envelope, reply_in
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.retries import awaits_retry
 from postroom.base.wire.states import EventState, Outcome
@@ -17,7 +18,7 @@ from postroom.extensions.results.states import FlowState
 
 from . import flows
 from .contents import event_fingerprint
-from .state_filter import HISTORY
+from .state_filter import ATTEMPT_OUTCOMES, HISTORY
 
 _TIME_LABELS: Final[dict[str, str]] = {
     EventState.READY: "enqueued",
@@ -65,10 +66,14 @@ class SearchHit(Struct):
     ending: str = ""
     """How its flow has ended, if it has in this attempt."""
     is_cancelled: bool = False
+    reply: str = ""
+    """What the mail server has last answered, if the event is a mail."""
 
     @property
     def time_label(self) -> str:
         """The word that says what ``at`` is."""
+        if self.state == HISTORY and self.detail not in ATTEMPT_OUTCOMES:  # Its event waits or runs again.
+            return "changed"
         return _TIME_LABELS.get(self.state, "changed")
 
 
@@ -102,6 +107,9 @@ def event_hit(queue: str, event: InspectedEvent) -> SearchHit:
         hit.error = h.text(headers, h.REASON)
         hit.attempt = max(1, hit.attempt - 1)
         hit.host = h.text(headers, h.HOST)
+    if queue in MAIL_QUEUES:
+        hit.fields = {RECIPIENT: ", ".join(read_envelope(message.body).recipients)}
+        hit.reply = reply_in(hit.error)
     return hit
 
 
@@ -123,6 +131,7 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
         step=attempt.step,
         ending=attempt.ending,
         is_cancelled=attempt.final_outcome is Outcome.CANCELLED,
+        reply=attempt.reply,
     )
 
 

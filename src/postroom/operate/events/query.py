@@ -24,6 +24,7 @@ class SearchQuery(Struct, frozen=True):
         before: The ``cursor`` of the previous page of attempts.
         readable: Says whether the user may see a queue's payloads. If not, the text is only compared with ids and
             names, so that the search reveals nothing about them.
+        shows_recipients: Says whether the user may see a mail queue's recipients and the server's replies.
     """
 
     text: str = ""
@@ -36,11 +37,18 @@ class SearchQuery(Struct, frozen=True):
     release: str = ""
     before: str = ""
     readable: Callable[[str], bool] = lambda queue: True
+    shows_recipients: Callable[[str], bool] = lambda queue: False
+    slowest: bool = False
+    """Whether it lists only finished attempts, the longest first."""
     any_prefix: bool = False
     """Whether a text of any length counts as the beginning of an id."""
     time_range: TimeRange = ALL_TIME
     strict_deadline: bool = False
     """Whether even small queues are skipped when the time is over."""
+
+    def finds_by_field(self, queue: str) -> bool:
+        """Returns whether the user may search by the values that the history has kept of a queue's jobs."""
+        return self.readable(queue) or self.shows_recipients(queue)
 
 
 class SearchResult(Struct):

@@ -13,6 +13,7 @@ from .search_gaps import abbreviate_queues, outbox_gaps
 from .search_history import HistorySearch
 from .search_queues import QueueSearch
 from .search_run import SearchRun
+from .search_slowest import SlowestSearch
 from .state_filter import FLOWS, HISTORY, history_states
 
 _DISPLAY_ORDER: Final = (EventState.DEAD, EventState.RUNNING, FLOWS, EventState.READY, EventState.DELAYED, HISTORY)
@@ -27,6 +28,9 @@ def search_events(
     run = SearchRun(broker, query, limit, seconds, keep)
     if not run.queues and not broker.lists_queues:
         run.add_gap("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")
+    if query.slowest:
+        SlowestSearch(run).search()
+        return run.result
     if _may_find_flows(run):
         collect_flows(run)
     if run.filter.places - {FLOWS, HISTORY}:
@@ -53,7 +57,8 @@ def _may_find_flows(run: SearchRun) -> bool:
 
 
 def _add_gaps_of_text_search(run: SearchRun) -> None:
-    hidden_queues = [queue for queue in run.queues if not run.query.readable(queue)]
+    is_searched = run.query.finds_by_field if run.value.is_address else run.query.readable
+    hidden_queues = [queue for queue in run.queues if not is_searched(queue)]
     if hidden_queues:
         names = abbreviate_queues(hidden_queues)
         run.add_routine_gap(f"You may not see the payloads of {names}, so only ids and names were searched there.")

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from postroom.base.formatting import format_duration, format_time
 from postroom.base.settings import DetailLevel
+from postroom.base.wire.mail import MAIL_QUEUES
 from postroom.base.wire.message import time_in_id
 from postroom.base.wire.states import Outcome
 from postroom.core.history.attempt import RecordedAttempt
@@ -108,6 +109,8 @@ class HistorySearch:
         neither need the event itself if it waits again."""
         broker = self._run.broker
         attempt = store_of(broker).last_attempt(match.queue, match.id) or match
+        if match.queue in MAIL_QUEUES and self._run.value.is_address and attempt.final_outcome is Outcome.SUCCEEDED:
+            attempt = match  # The success would have matched, had it not been for other recipients only.
         hit = finished_hit(attempt)
         hit.fields = hit.fields or finished_hit(match).fields
         hit.body = hit.body or match.payload
@@ -138,14 +141,15 @@ class HistorySearch:
 
     def _find_by_field(self) -> list[RecordedAttempt]:
         filters = {}
-        readable_queues = list(filter(self._query.readable, self._run.queues))
+        readable_queues = list(filter(self._query.finds_by_field, self._run.queues))
         if len(readable_queues) < len(self._run.queues):
             filters["queues"] = readable_queues
         attempts = []
         path = ".".join(self._run.value.path) or None
         for text in self._run.value.spellings:
-            attempts += self._look_up(value=text, field=path, **filters)
-        return [attempt for attempt in attempts if self._query.readable(attempt.queue)]
+            matches = self._look_up(value=text, field=path, **filters)
+            attempts += [match for match in matches if match.ended > store_of(self._run.broker).erased_at(text)]
+        return [attempt for attempt in attempts if self._query.finds_by_field(attempt.queue)]
 
     def _look_up(self, **filters: Any) -> list[RecordedAttempt]:
         """Returns enough attempts from the index to fill the result, and to know whether there are more."""
@@ -212,7 +216,7 @@ class HistorySearch:
         )
         if has_older:
             gap += f" The latest {RECENT:,} attempts were searched in full."
-        indexed_queues = {queue.name for queue in registry.queues() if queue.search_by}
+        indexed_queues = {*MAIL_QUEUES, *(queue.name for queue in registry.queues() if queue.search_by)}
         indexed_queues |= {name for name, assignment in registry.assignments().items() if detail_rules_of(assignment)}
         main_queues = [queue for queue in self._run.queues if not role_of(queue).accompanies_flow]
         unindexed_queues = [queue for queue in main_queues if queue not in indexed_queues]

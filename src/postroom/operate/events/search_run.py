@@ -9,6 +9,7 @@ from postroom.base.state_words import phase_for_state
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import steps_queue
+from postroom.base.wire.mail import MAIL_QUEUES, read_envelope
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState, Phase
@@ -91,6 +92,11 @@ class SearchRun:
             return True
         if self.text_matches_id_or_name(message.id, name):
             return True
+        if queue in MAIL_QUEUES and self.value.is_address and query.finds_by_field(queue):
+            envelope = read_envelope(message.body)
+            address = self.value.plain.lower()
+            if address in envelope.addressees:  # The copy for a refused recipient also names all the others.
+                return address in envelope.recipients
         return is_readable and in_message(self.value, message)
 
     def text_matches_id_or_name(self, event_id: str, name: str = "") -> bool:

@@ -178,7 +178,9 @@ def publish(mails: list[Mail], outbox: bool = True) -> None:
                 recipient = address_of(to[0]) if len(to) == 1 else ""
                 stored = StoredMail.objects.create(content=msgspec.json.encode(mail), recipient=recipient)
                 # The event keeps just enough for a person to recognize it as a dead letter.
-                mails[number] = Mail(mail.message_id, subject=mail.subject[:200], to=to[:10], stored=stored.pk)
+                mails[number] = Mail(
+                    mail.message_id, subject=mail.subject[:200], to=(mail.only or to)[:10], stored=stored.pk
+                )
         publish_all(outbox=True)
 
 

@@ -17,7 +17,7 @@ from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 from postroom import Bury
 
 from .causes import Cause
-from .failures import Failure, describe_error, refused_recipients
+from .failures import Failure, describe_acceptance, describe_confirmation, describe_error, refused_recipients
 from .message import QueuedMessage
 from .queues import Mail
 from .sending import create_backend, is_plain_smtp
@@ -40,10 +40,11 @@ _SHARED_CAUSES = (Cause.ACCOUNT, Cause.TOO_MANY_CONNECTIONS, Cause.CONNECTION, C
 
 
 class Receipt(NamedTuple):
-    """The recipients that the provider has ``accepted``, and copies of the mail for the others."""
+    """The recipients that the provider has ``accepted`` with its ``reply``, and copies of the mail for the others."""
 
     accepted: list[str]
     remaining: list[Mail]
+    reply: str = ""
 
 
 class RecipientRefused(Exception):
@@ -116,7 +117,8 @@ class Connection:
             raise RecipientRefused(failures[address_of(refused[0])])
         accepted = [recipient for recipient in recipients if recipient not in refused]
         # An API has no envelope apart from the headers.
-        return Receipt(accepted, [replace(mail, to=[recipient], cc=[], bcc=[]) for recipient in refused])
+        copies = [replace(mail, to=[recipient], cc=[], bcc=[]) for recipient in refused]
+        return Receipt(accepted, copies, describe_acceptance(message, accepted))
 
 
 class SmtpConnection(Connection):
@@ -129,6 +131,7 @@ class SmtpConnection(Connection):
         self._envelopes: list[list[str]] = []  # the recipients of each transaction for the current mail
         self._refusal_count = 0  # in the current transaction
         self._transaction_count = 0  # in the current session
+        self._confirmation = ""  # of the current mail
 
     @property
     def _client(self) -> smtplib.SMTP | None:
@@ -166,6 +169,7 @@ class SmtpConnection(Connection):
     def _send(self, mail: Mail) -> Receipt:
         """Raises smtplib's errors, unless these concern only single ones of several recipients."""
         self._envelopes = []
+        self._confirmation = ""
         try:
             with self._limit_refusals(), self._await_confirmation():
                 recipients, refused = self._transmit(mail)
@@ -184,7 +188,7 @@ class SmtpConnection(Connection):
             self._abort()
             raise
         accepted = [recipient for recipient in recipients if recipient not in refused]
-        return Receipt(accepted, [replace(mail, only=[recipient]) for recipient in refused])
+        return Receipt(accepted, [replace(mail, only=[recipient]) for recipient in refused], self._confirmation)
 
     def _should_split(self, error: Exception, cause: Cause) -> bool:
         """Returns whether each recipient of the failed mail should be tried in a mail of its own."""
@@ -232,6 +236,8 @@ class SmtpConnection(Connection):
             nonlocal code
             is_after_content = code == 354  # That reply asks for the content.
             code, text = _read_confirmation(client, original_getreply) if is_after_content else original_getreply()
+            if is_after_content:
+                self._confirmation = describe_confirmation(code, text)
             return code, text
 
         client.getreply = getreply

@@ -13,6 +13,7 @@ from django.core.mail import EmailMessage
 from postroom.processors.retry_after import parse_retry_after
 
 from .causes import Cause, Source, find_cause
+from .smtp import address_of
 
 MAX_REASON: Final = 500
 """Characters."""
@@ -42,12 +43,14 @@ class Failure:
     """Why a mail was not sent.
 
     ``reason`` has the provider's words on one line. ``retry_after`` is the seconds that the provider asks us to
-    wait. ``is_about_address`` says that the reply is to RCPT TO, and that its status names no policy."""
+    wait. ``is_about_address`` says that the reply is to RCPT TO, and that its status names no policy. Without
+    ``is_reply``, the reason is an exception's message, which may quote the mail."""
 
     cause: Cause
     reason: str
     retry_after: float | None = None
     is_about_address: bool = field(default=False, compare=False)
+    is_reply: bool = field(default=True, compare=False)
 
 
 def describe_error(error: Exception, *, is_opening: bool = False) -> Failure:
@@ -93,6 +96,26 @@ def refused_recipients(message: EmailMessage) -> dict[str, Failure]:
     if failures:
         failure = Failure(Cause.DEFERRED, failure.reason)
     return dict.fromkeys(status.recipients, failure) | failures
+
+
+def describe_confirmation(code: int, text: bytes) -> str:
+    """Returns the SMTP reply to the end of DATA on one line."""
+    return _one_line(f"{code} {text.decode(errors='replace')}")
+
+
+def describe_acceptance(message: EmailMessage, accepted: list[str]) -> str:
+    """Returns what a provider has answered Anymail for the accepted recipients. With another backend it is empty."""
+    status = getattr(message, "anymail_status", None)
+    if status is None:
+        return ""
+    response = _read_response(status.esp_response, backend=None)
+    words = [] if response is None else [f"HTTP {response.status}"]
+    addresses = set(map(address_of, accepted))
+    for address, recipient in status.recipients.items():
+        if address.lower() in addresses:
+            reference = f" as {recipient.message_id}" if recipient.message_id else ""
+            words.append(f"{recipient.status}{reference}")
+    return _one_line(" ".join(dict.fromkeys(words)))
 
 
 def _describe_smtp_reply(source: Source, code: int, reply: bytes | str) -> Failure:
@@ -203,7 +226,7 @@ def _describe_exception(error: BaseException, source: Source) -> Failure:
     if text.startswith("Header values"):  # Django goes on with the value.
         text = text.partition(" (got ")[0]
     kind = type(error).__name__
-    return Failure(cause, _one_line(f"{kind}: {text}" if text else kind))
+    return Failure(cause, _one_line(f"{kind}: {text}" if text else kind), is_reply=False)
 
 
 def _find_network_error(error: BaseException) -> OSError | None:

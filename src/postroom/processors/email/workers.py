@@ -15,10 +15,12 @@ from django.dispatch import Signal
 
 from postroom import Bury, Drop, Retry, Worker, assign_queue, current_event
 from postroom.django.toolkit import Outage, on_primary
+from postroom.extend import StepReport, current_attempt
 from postroom.processors.breaker import Paused
 
 from .backend import has_several_mailers, publish
-from .connections import CONFIRMATION_TIMEOUT, Receipt
+from .connections import CONFIRMATION_TIMEOUT, Receipt, RecipientRefused
+from .failures import describe_error
 from .mailer import MAX_TURN_WAIT, MailboxUnavailable, Mailer, Unconfirmed
 from .models import StoredMail
 from .queues import MAX_WAIT, Mail, bulk_emails, emails
@@ -77,14 +79,16 @@ class MailWorker(Worker[Mail]):
     def consume(self, event: Mail) -> None:
         """Sends a mail, and sends the signal ``mail_sent`` or ``mail_refused`` for its recipients."""
         mail = event if event.stored is None else _load_stored_mail(event.stored)
+        recipients = mail.only or [*mail.to, *mail.cc, *mail.bcc]
         try:
             receipt = _send(mail)
-        except Outage:
-            raise
         except Exception as error:
-            if isinstance(error, Bury) or current_event().attempt >= emails.max_attempts:
-                self._send_signal(mail_refused, mail, mail.only or [*mail.to, *mail.cc, *mail.bcc], reason=str(error))
+            _report(recipients, _find_reply(error))
+            is_final = isinstance(error, Bury) or current_event().attempt >= emails.max_attempts
+            if is_final and not isinstance(error, Outage):
+                self._send_signal(mail_refused, mail, recipients, reason=str(error))
             raise
+        _report(receipt.accepted, receipt.reply)
         # The other recipients have received the mail, so each refused one is retried in an event of its own.
         publish(receipt.remaining)
         if event.stored is not None:
@@ -131,6 +135,21 @@ def _send(mail: Mail) -> Receipt:
             delay = pause.delay(waited - SHORT_WAIT)
         may_hold = pause.affects_all and not is_shared_queue
         raise Outage(str(pause), after=delay, lasted=pause.outage_seconds, hold=may_hold) from pause.__cause__
+
+
+def _report(recipients: Sequence[str], reply: str) -> None:
+    """Has the history keep the recipients that this attempt was for, and the server's reply."""
+    current_attempt().steps = StepReport(fields={"recipient": list(map(address_of, recipients))}, reply=reply)
+
+
+def _find_reply(error: BaseException | None) -> str:
+    """Returns the server's reply that has caused an error, if there is one."""
+    while isinstance(error, Exception):
+        failure = error.failure if isinstance(error, RecipientRefused) else describe_error(error)
+        if failure.is_reply:
+            return failure.reason
+        error = error.__cause__
+    return ""
 
 
 def _load_stored_mail(key: int) -> Mail:
