@@ -38,7 +38,7 @@ def test_a_user_is_reported_repeatedly_until_they_leave(postroom: Any, monkeypat
     try:
         queue = Queue("presence", dict[str, Any])
         asyncio.run(stay_then_leave(queue))
-        *earlier_reports, last_report = postroom.published(queue)
+        *earlier_reports, last_report = (report for report in postroom.published(queue) if "stopped" not in report)
     finally:
         runtime.swap(original_runtime)
 
@@ -46,3 +46,23 @@ def test_a_user_is_reported_repeatedly_until_they_leave(postroom: Any, monkeypat
     for report in earlier_reports:
         assert (report["came"], report["left"]) == ([USER], [])
     assert (last_report["came"], last_report["left"]) == ([], [USER])
+
+
+def test_a_server_that_stops_says_so(postroom: Any) -> None:
+    async def stop_while_connected(queue: Queue[dict[str, Any]]) -> None:
+        reporter = asyncio.create_task(presence.report(lambda: [USER]))
+        async with asyncio.timeout(TIMEOUT):
+            while not postroom.published(queue):
+                await asyncio.sleep(INTERVAL)
+        reporter.cancel()
+        await asyncio.wait([reporter])
+
+    original_runtime = runtime.swap(runtime.current().copy())
+    try:
+        queue = Queue("presence", dict[str, Any], order_by="server")
+        asyncio.run(stop_while_connected(queue))
+        first, last = postroom.published(queue)
+    finally:
+        runtime.swap(original_runtime)
+
+    assert last == {"server": first["server"], "came": [], "left": [], "stopped": True}

@@ -10,6 +10,7 @@ from django.test import Client
 
 from postroom import queue_json_publish
 from postroom.live.token import check
+from postroom.processors.presence import workers
 from postroom.processors.presence.models import Connected
 from postroom.processors.presence.queues import Changes, presence
 from postroom.processors.presence.status import hide, online, show
@@ -108,6 +109,17 @@ def test_the_users_of_a_server_that_was_killed_are_offline(ada, make_user, team,
     postroom.drain()
     assert postroom.live_events()[-1].payload == {"type": "presence", "online": [], "offline": [str(ada.pk)]}
     assert online([ada, grace]) == {grace}
+
+
+def test_who_does_not_reconnect_after_a_server_has_stopped_is_offline(ada, make_user, team, postroom, monkeypatch):
+    monkeypatch.setattr(workers, "RECONNECTS_WITHIN", 0)
+    grace = str(make_user("grace@example.com", team).pk)
+    queue_json_publish(presence, Changes("old", came=[str(ada.pk), grace]))
+    queue_json_publish(presence, Changes("new", came=[grace]))
+    queue_json_publish(presence, Changes("old", stopped=True))
+    postroom.drain()
+    assert online([ada, grace]) == {grace}
+    assert postroom.live_events()[-1].payload == {"type": "presence", "online": [], "offline": [str(ada.pk)]}
 
 
 @pytest.mark.medium

@@ -16,6 +16,7 @@ QUEUE: Final = "presence"
 LOOK_EVERY: Final = 1.0  # seconds
 REPEAT_EVERY: Final = 120.0  # seconds after which those who are still connected are reported again
 AWAY_AFTER: Final = 5.0  # seconds: somebody who goes to another page has not left
+LAST_REPORT_TIMEOUT: Final = 2.0  # seconds
 AT_ONCE: Final = 1000  # users in one event
 
 log = logging.getLogger("postroom.live")
@@ -26,10 +27,22 @@ async def report(users: Callable[[], Iterable[str]]) -> None:
     once if the application does not declare that queue. ``users`` returns the users who are connected now.
 
     Users who stay connected are reported again every two minutes. So it does no lasting harm if the application loses
-    a report."""
+    a report. The last report says that this server has stopped."""
     if QUEUE not in current().registry.queues:
         return
     server = f"{socket.gethostname()[:60]}.{os.getpid()}.{secrets.token_hex(4)}"
+    try:
+        await _report_changes(server, users)
+    except asyncio.CancelledError:
+        try:
+            async with asyncio.timeout(LAST_REPORT_TIMEOUT):
+                await aqueue_json_publish(QUEUE, {"server": server, "came": [], "left": [], "stopped": True})
+        except (PostroomError, TimeoutError) as error:
+            log.warning("users who do not reconnect stay online for five minutes, as a report failed: %r", error)
+        raise
+
+
+async def _report_changes(server: str, users: Callable[[], Iterable[str]]) -> None:
     reported: dict[str, float] = {}  # when these users were last reported,
     connected: dict[str, float] = {}  # and when they were last connected
     while True:

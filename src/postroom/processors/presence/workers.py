@@ -1,20 +1,32 @@
 """The handler that stores presence reports and announces who came online or went offline."""
 
-from postroom import assign_queue, current_event
+import time
+
+from postroom import Retry, assign_queue, current_event
 from postroom.django.toolkit import atomic_for, on_primary
 
 from .models import Connected
 from .queues import Changes, presence
 from .status import OFFLINE_AFTER, announce, hidden
 
+RECONNECTS_WITHIN = 45.0
+"""Seconds for which the users of a server that has stopped stay online. It allows 30 seconds for a restart,
+because browsers pause for up to 15 between their attempts."""
+
 
 @assign_queue(presence, timeout=30)
 def note_changes(event: Changes) -> None:
     """Stores a live server's report, deletes stale connections, and announces the users whose status changed. A
     repeated event changes nothing."""
+    now = current_event().published  # not the current time: the report may have waited in the queue
     with atomic_for(Connected):
-        now = current_event().published  # not the current time: the report may have waited in the queue
         stale = on_primary(Connected.objects).filter(seen__lt=now - OFFLINE_AFTER)
+        if event.stopped:
+            remaining = on_primary(Connected.objects).filter(server=event.server)
+            wait = now + RECONNECTS_WITHIN - time.time()
+            if wait > 0 and remaining.exists():
+                raise Retry("the users of a stopped live server may still reconnect", after=wait)
+            stale |= remaining
         changed = {*event.came, *event.left, *stale.values_list("user", flat=True)}
         _lock_connections(changed)
         before = _connected(changed)
