@@ -72,6 +72,15 @@ def test_jobs_that_a_worker_holds_behind_a_running_one_count_in_the_time_to_clea
     assert state.time_to_clear == pytest.approx(185, rel=0.1)
 
 
+@on_simulated_rabbitmq
+def test_jobs_that_a_worker_holds_for_their_limit_are_ready(simulated):
+    (state,) = listing(simulated, "limited", range(60)).queues
+    summary = summarize_queue(state)
+    assert (summary.running, summary.prefetched) == (2, 0)
+    assert summary.ready == 60 - state.reports[0].done - 2 > 0
+    assert summary.time_to_clear == pytest.approx(summary.ready * state.reports[0].mean / 2)
+
+
 def test_debounced_events_are_scheduled(simulated):
     queues = listing(simulated, "debounced", range(50)).queues
     assert DelayedCounter(broker()).count(queues) == {"debounced": DelayedCounts(scheduled=50)}

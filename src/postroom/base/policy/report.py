@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Final, Literal, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.base.system.disks import Disk
 from postroom.base.text.advice import QueueTraits
@@ -281,6 +281,14 @@ class ConsumerReport(Struct, frozen=True):
     def prefetched(self) -> int:
         """How many events the consumer holds and has not started."""
         return max(0, self.in_hand - self.started)
+
+    def with_limited_in_lines(self) -> "ConsumerReport":
+        """Returns the report with the events that wait for their queue's limits among its ``lines``. A broker that
+        keeps lines would not have delivered them yet, so they count as ready rather than prefetched."""
+        if self.limited is None:
+            return self
+        lines = structs.replace(self.lines, followers=self.lines.followers + self.prefetched)
+        return structs.replace(self, in_hand=self.in_hand - self.prefetched, lines=lines)
 
 
 class PooledCapacity(NamedTuple):

@@ -69,7 +69,7 @@ class QueueSearch:
             else:
                 self._report_unread_events(scan)
         hides_held_events = not self._broker.shows_events
-        if self._held_hits or (hides_held_events and EventState.RUNNING in self._places):
+        if self._held_hits or (hides_held_events and self._places & {EventState.READY, EventState.RUNNING}):
             self._search_held_events()
         if hides_held_events and Phase.PREFETCHED in self._run.filter.phases:
             self._run.add_routine_gap(
@@ -226,16 +226,30 @@ class QueueSearch:
                     hit.detail = EventState.IN_HAND
             if hit.state in self._places:
                 self._run.add_hit(hit)
-        if partly_reported_queues:
+        if partly_reported_queues and (shows_events or EventState.RUNNING in self._places):
             if not shows_events:
                 self._report_unnamed_events(partly_reported_queues, "were not searched")
             elif self._held_hits.keys() - running_keys:
                 self._report_unnamed_events(
                     partly_reported_queues, "are shown as prefetched, and may be running or waiting"
                 )
+        if not shows_events and EventState.READY in self._run.query.states:
+            self._report_ready_events_of_consumers(reports)
         if not shows_events and any(self._consumer_counts.values()) and not self._run.is_listing:
             self._run.add_routine_gap(
                 "RabbitMQ does not show the jobs that workers hold. Running ones were searched by id and name only."
+            )
+
+    def _report_ready_events_of_consumers(self, reports: list[ConsumerReport]) -> None:
+        """Adds a gap for the events that are counted as ready, although they wait in a consumer."""
+        counts: Counter[str] = Counter()
+        for report in reports:
+            counts[report.queue] += report.with_limited_in_lines().lines.followers
+        for queue, count in (+counts).items():
+            self._run.result.more.add(EventState.READY)
+            self._run.add_gap(
+                f"Workers hold {pluralize(count, 'ready job')} of {queue} for their order or their limit, and "
+                "RabbitMQ does not show these."
             )
 
     def _ask_consumers(self) -> list[ConsumerReport]:

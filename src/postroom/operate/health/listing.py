@@ -262,7 +262,7 @@ def list_queues_in_broker(
     report_error = ""
     try:
         for report in broker.reports(expected_consumers, REPORT_TIMEOUT, everyone=everyone):
-            reports_by_queue[report.queue].append(report)
+            reports_by_queue[report.queue].append(report if broker.keeps_lines else report.with_limited_in_lines())
     except BrokerError as error:
         report_error = str(error)
     states = []
