@@ -187,7 +187,19 @@ def _in_stores(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
         facts.stored = stored
         return facts
     stored = stored_outcome(broker, queue, event_id)  # It may have ended meanwhile.
-    return None if stored is None else _from_row(broker, queue, event_id, stored)
+    if stored is None or _was_requeued(broker, queue, event_id, stored):
+        return None
+    return _from_row(broker, queue, event_id, stored)
+
+
+def _was_requeued(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) -> bool:
+    """Returns whether a row still has the failure of an event that waits again where RabbitMQ does not show it."""
+    if broker.shows_events or stored.outcome is not Outcome.FAILED:
+        return False
+    with suppress(PostroomError):
+        attempt = store_of(broker).last_attempt(queue, event_id)
+        return attempt is not None and attempt.is_requeue and attempt.ended > stored.row.at
+    return False
 
 
 def _is_leftover(facts: EventFacts, stored: StoredOutcome | None) -> bool:

@@ -178,16 +178,35 @@ def _unfinished_hits(broker: Broker, story: EventStory, facts: EventFacts, secon
     event = facts.found
     if event is not None and event.state is not EventState.IN_HAND and not is_flow:
         return [event_hit(story.queue, event)]
-    if facts.outcome is not None and not is_flow:
+    # RabbitMQ finds no ready event by its id, and an id that the application has chosen may be in use again.
+    may_wait_again = not broker.shows_events and time_in_id(story.id) is None
+    if facts.outcome is not None and not is_flow and not may_wait_again:
         return []
     states = tuple(state for state in SEARCH_STATES if state != HISTORY)
     result = search_events(broker, SearchQuery(queue=story.queue, states=states, event=story.id), MAX_COPIES, seconds)
+    if facts.outcome is not None and not is_flow:
+        return _newer_than_ending(broker, story, facts, result.hits)
     if result.hits:
         return result.hits
     if event is None:
         story.gaps += result.gaps
         return []
     return [event_hit(story.queue, event)]
+
+
+def _newer_than_ending(
+    broker: Broker, story: EventStory, facts: EventFacts, hits: list[SearchHit]
+) -> list[SearchHit]:
+    """Returns the hits that were published after an event with their id had ended, and then withdraws that outcome.
+    An older one is a cancelled event that no consumer has deleted yet."""
+    ended_at = 0.0 if facts.stored is None else facts.stored.row.at
+    with suppress(PostroomError):  # The story names this gap.
+        if hits and (attempt := store_of(broker).last_attempt(story.queue, story.id)):
+            ended_at = max(ended_at, attempt.ended)
+    newer_hits = [hit for hit in hits if (hit.published or 0.0) > ended_at]
+    if newer_hits:
+        story.outcome = None
+    return newer_hits
 
 
 def _held_hit(broker: Broker, story: EventStory, held: HeldEventReport) -> SearchHit:
@@ -225,11 +244,12 @@ def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: li
     if len(attempts) == MAX_ATTEMPTS:
         story.gaps.append(f"Only the latest {MAX_ATTEMPTS} attempts are shown.")
     final_attempt = deciding(attempts)
+    if final_attempt is not None and final_attempt.is_requeue and facts.outcome is None and not hits:
+        hits.append(finished_hit(final_attempt))  # It is out of sight, or its end is not recorded yet.
     for attempt in reversed(attempts):
         # Both the caller and the consumer that has held the event may have recorded its cancellation.
         is_repeated = bool(story.attempts) and attempt.final == story.attempts[-1].final == Outcome.CANCELLED
-        is_outdated = (attempt.is_presumed or attempt.is_requeue) and attempt is not final_attempt
-        if is_repeated or is_outdated:
+        if is_repeated or attempt.is_requeue or (attempt.is_presumed and attempt is not final_attempt):
             continue
         story.attempts.append(attempt)
         if attempt.ending:

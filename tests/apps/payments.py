@@ -1,0 +1,33 @@
+"""Jobs whose state an operator looks up. A payment fails until the test creates the file ``repaired``."""
+
+import os
+import time
+from pathlib import Path
+
+from postroom import job
+
+
+def _is_repaired() -> bool:
+    return (Path(os.environ["STAGE_FOLDER"]) / "repaired").exists()
+
+
+@job("pay", max_attempts=1, search_by=["order"])
+def pay(order: int) -> None:
+    if not _is_repaired():
+        raise ConnectionError("the bank is down")
+
+
+@job("remind", search_by=["order"])
+def remind(order: int) -> None:
+    pass
+
+
+@job("reconcile", search_by=["order"], unique_by="customer")
+def reconcile(order: int, customer: int) -> None:
+    pass
+
+
+@job("settle", limit=1)
+def settle() -> None:
+    while not _is_repaired():
+        time.sleep(0.02)
