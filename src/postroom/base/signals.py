@@ -80,6 +80,10 @@ class Outage(Retry):
         self.lasted = lasted
 
 
+class Paused(Retry):
+    """Postpones a flow's step that a pause keeps from starting."""
+
+
 class Bury(Signal):
     """Makes the job a dead letter at once, because no retry can help. It counts as an attempt.
 

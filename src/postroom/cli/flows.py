@@ -125,6 +125,8 @@ def _show(broker: Broker, args: Any) -> None:
     if situation := details.situation:
         label = "now" if situation == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
         lines.append(f"{label:9}  {situation}")
+    if flow.pause:
+        lines.append(f"{'paused':9}  no further step starts, because {safe(flow.pause)}")
     if flow.cancelling:
         lines.append(f"{'':9}  it is {FLOW_IS_CANCELLING}")
     if flow.turn:

@@ -14,7 +14,9 @@ from postroom.base.exception_groups import sole_cause
 from postroom.base.policy.controls import Setting
 from postroom.base.policy.key_rules import TENANT, KeyRules, Throttle
 from postroom.base.policy.verdict import FailureKind, Moment
+from postroom.base.signals import Paused
 from postroom.base.wire.flow_queues import QueueRole
+from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.memory.events import QueuedEvent
 from postroom.brokers.session import Delivery
@@ -75,6 +77,7 @@ class Drain(InlineConsumer):
         self._only = only
         self._is_eager = is_eager
         self._held: list[tuple[str, QueuedEvent]] | None = None if timeouts else []  # the timers of waits
+        self._paused: list[tuple[str, Message]] = []  # steps that would be postponed until a pause ends
         self._existing: list[str] = []  # queues in the broker
         self._pause_versions: dict[str, int] = {}  # of the latest pause or resumption of a key, by queue
         self._runs = 0
@@ -109,18 +112,21 @@ class Drain(InlineConsumer):
                 self.run()
             finally:
                 self._log.write_history()
+                paused_queues = [queue for queue, _ in self._paused]
+                self._return_paused()
                 for queue, timer in self._held or ():
                     self.broker.put(queue, [timer.message], timer.ready_at - self.broker.clock())
         if self._error is not None:
             raise self._error
         if self._only is None:
             assigned = registry.assignments()
-            others = [
-                self.broker.figures(name)
+            others = {
+                name: self.broker.figures(name)
                 for name in self.broker.queues()
                 if name not in assigned or self.broker.controls.pauses(name, 1)
-            ]
-            self.drained.left = sum(figures.ready + (figures.delayed or 0) for figures in others)
+            }
+            self.drained.left = sum(figures.ready + (figures.delayed or 0) for figures in others.values())
+            self.drained.left += sum(queue not in others for queue in paused_queues)
         return self._counted()
 
     def release_held(self) -> None:
@@ -128,6 +134,11 @@ class Drain(InlineConsumer):
         meanwhile."""
         for queue in self._queues.values():
             self.settlement.give_back(queue.withdraw())
+
+    def _return_paused(self) -> None:
+        for queue, message in self._paused:
+            self.broker.put(queue, [message], 0.0)
+        self._paused.clear()
 
     def _hold_timers(self) -> None:
         if self._held is None:
@@ -182,6 +193,11 @@ class Drain(InlineConsumer):
             self._fail(error)
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
+        for (event, *_), _, error in outcomes:
+            if isinstance(error, Paused):
+                self._paused.append((event.delivery.queue, event.delivery.message))
+                self.settlement.discard_item(event)
+        outcomes = [outcome for outcome in outcomes if not isinstance(outcome.error, Paused)]
         for events, outcome, _ in outcomes:
             if not isinstance(outcome, Failed):
                 self.count_done(events)
@@ -193,6 +209,8 @@ class Drain(InlineConsumer):
             outcomes = [InlineOutcome(events, _without_retry(outcome), error) for events, outcome, error in outcomes]
         super().settle(outcomes)
         have_pauses_changed = self._follow_pauses()
+        if have_pauses_changed:
+            self._return_paused()
         existing = self.broker.queues()
         if have_pauses_changed or existing != self._existing:
             self._existing = existing

@@ -5,7 +5,7 @@ from msgspec import Struct
 
 class Drained(Struct):
     """What a drain has done. ``done``, ``buried`` and ``dropped`` count jobs, and ``failed`` and ``retried`` count
-    attempts. ``left`` counts the jobs whose queue has no handler or whose key is paused."""
+    attempts. ``left`` counts the jobs whose queue has no handler or whose key or flow is paused."""
 
     done: int = 0
     failed: int = 0

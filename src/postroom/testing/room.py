@@ -169,8 +169,8 @@ class PostroomFixture:
 
         Returns:
             The numbers of jobs that are ``done``, ``buried`` or ``dropped``, and of those that are ``left`` because
-            their queue has no handler or their key is paused. ``failed`` and ``retried`` (by ``Retry``) count
-            attempts, so one job may count several times.
+            their queue has no handler or their key or flow is paused. ``failed`` and ``retried`` (by ``Retry``)
+            count attempts, so one job may count several times.
 
         Raises:
             PostroomError: Jobs are left after 10,000 runs, or an event loop is running: use ``adrain`` there.

@@ -15,6 +15,8 @@ from postroom.errors import PostroomError
 from .key_rules import ORDER, QUEUE, KeyRules
 
 MAX_LIMIT: Final = 1_000_000
+PAUSE_DELAY: Final = 0.5
+"""Seconds for which a flow's steps trust the broker's answer that something is not paused."""
 RATE_EXAMPLES: Final = '"10/s", "100/m", "1000/h" or "5/d"'
 
 _RATE: Final = re.compile(r"(\d{1,30})/(s|m|h|d)")

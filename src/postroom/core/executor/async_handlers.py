@@ -190,6 +190,7 @@ class HandlerTasks:
                 runner.is_stopping,
                 slot.interruption,
                 slot.is_excused,
+                slot.may_be_paused,
             )
             try:
                 returned = await runner.call(attempt)

@@ -54,7 +54,7 @@ def _surrounded(consume: Callable[..., None], report: OutcomeReport, *arguments:
 def _consume_one(report: OutcomeReport, item: Item, slot: Slot, idle: bool) -> None:
     if report.runner.has_database:
         slot.begin()
-    reply, error = _attempt(slot, item.place, report.runner.run, item, slot.restart)
+    reply, error = _attempt(slot, item.place, report.runner.run, item, slot)
     report.settle(item, error, reply, slot.started, idle=idle)
     slot.vacate()
 

@@ -39,6 +39,7 @@ from postroom.errors import StepFailed, Unsupported
 
 from .failure import Expired, Undecodable, failure
 from .protocol import Failed, Item
+from .slot import Slot
 
 _LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
@@ -127,11 +128,12 @@ class QueueRunner:
         # The version is set last, because another thread that sees it relies on all of the above.
         self._version = version
 
-    def run(self, item: Item, restart_time_limit: Callable[..., None]) -> bytes | None:
+    def run(self, item: Item, slot: Slot) -> bytes | None:
         """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the handler raise."""
         payload = self.open(item)
         events = (event_of(self.name, item),)
-        attempt = Attempt(self.name, (item,), events, payload, self.clock, restart_time_limit, self.is_stopping)
+        attempt = Attempt(self.name, (item,), events, payload, self.clock, slot.restart, self.is_stopping)
+        attempt.may_be_paused = slot.may_be_paused
         running.set(attempt)
         returned = self.handler(attempt)
         if h.awaits_result(item.headers):

@@ -68,7 +68,8 @@ class Scoreboard:
     ``states`` and ``recalled`` are indexed by an event's place. The consumer sets ``recalled`` and then reads the
     state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
     unstarted never starts. The consumer sets ``excused`` for an event whose timeout counts as no attempt, because
-    another queue may have blocked its event loop.
+    another queue may have blocked its event loop. It sets ``may_be_paused`` for one whose queue or key may have been
+    paused since its delivery.
     """
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
@@ -77,7 +78,7 @@ class Scoreboard:
         self._housekeeping_slots: list[int] = []  # the free ones
         self._accounts_start = _FIELDS * slots
         states = _FIELD_BYTES * (self._accounts_start + ACCOUNTS + _TRAILING_FIELDS)
-        size = states + 3 * PLACES
+        size = states + 4 * PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
         self._memory = mmap.mmap(fd, size)
@@ -86,12 +87,13 @@ class Scoreboard:
         with memoryview(self._memory) as memory:
             self.states = memory[states : states + PLACES]
             self.recalled = memory[states + PLACES : states + 2 * PLACES]
-            self.excused = memory[states + 2 * PLACES :]
+            self.excused = memory[states + 2 * PLACES : states + 3 * PLACES]
+            self.may_be_paused = memory[states + 3 * PLACES :]
             self._integers = memory[:states].cast("Q")
             self._times = memory[:states].cast("d")
 
     def close(self) -> None:
-        for view in (self.states, self.recalled, self.excused, self._integers, self._times):
+        for view in (self.states, self.recalled, self.excused, self.may_be_paused, self._integers, self._times):
             view.release()
         self._memory.close()
         os.close(self.fd)

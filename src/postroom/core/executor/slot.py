@@ -125,6 +125,10 @@ class Slot:
         """Returns whether the consumer has found that another queue may have blocked this event's loop."""
         return bool(self._scoreboard.excused[self.place])
 
+    def may_be_paused(self) -> bool:
+        """Returns whether this event's queue or key may have been paused since its delivery."""
+        return bool(self._scoreboard.may_be_paused[self.place])
+
     @property
     def place(self) -> int:
         """The index of this slot's event in ``Scoreboard.states``, or 0 if the slot has no event."""

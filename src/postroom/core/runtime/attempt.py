@@ -39,7 +39,8 @@ class Attempt(Struct, eq=False):
     ``restart_time_limit`` gives the handler its whole time limit again, or so many seconds (see ``restart`` in
     ``executor/slot.py``). ``is_stopping`` returns whether the process waits for this attempt so that it can exit.
     ``interruption`` returns the TimeLimitReached or EventCancelled for which an async handler's task was cancelled.
-    ``was_loop_blocked`` returns whether another queue may have blocked that task's event loop.
+    ``was_loop_blocked`` returns whether another queue may have blocked that task's event loop. ``may_be_paused``
+    returns False as long as the consumer knows that neither the event's queue nor its key is paused.
 
     An extension may set four fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
     longer count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its
@@ -56,6 +57,7 @@ class Attempt(Struct, eq=False):
     is_stopping: Callable[[], bool] = lambda: False
     interruption: Callable[[], BaseException | None] = lambda: None
     was_loop_blocked: Callable[[], bool] = lambda: False
+    may_be_paused: Callable[[], bool] = lambda: False
     checkpointed: bool = False
     result_deferred: bool = False
     max_attempts: int | None = None

@@ -191,7 +191,7 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     failed_steps = details.failed_steps if flow.state == "done" else []
     if flow.state == "dead":
         level = "critical"
-    elif failed_steps or (event and event.error):
+    elif failed_steps or flow.pause or (event and event.error):
         level = "warning"
     else:
         level = "ok"
@@ -268,12 +268,14 @@ def _build_timeline(details: FlowDetails, attempts: list[ItemTime]) -> list[dict
 
 def _find_step_span(step: FlowStep, previous_time: float, attempts: list[ItemTime]) -> _Span:
     """Returns when a step has run. Its checkpoint has only its end. It began when the step before it ended or, if the
-    flow had to wait for a worker then, with the flow's next attempt."""
+    flow had to wait for a worker then, with the flow's next attempt. An attempt that has failed or was postponed
+    before the step's end does not count."""
     item_starts = [part.timing.started for part in step.parts if part.timing is not None]
     if item_starts and len(item_starts) == step.items:
         return _Span(min(item_starts), step.at)
     for attempt in attempts:
-        if attempt.ended >= previous_time and attempt.started <= step.at:
+        was_in_vain = attempt.has_failed and attempt.ended < step.at
+        if attempt.ended >= previous_time and attempt.started <= step.at and not was_in_vain:
             return _Span(max(previous_time, attempt.started), step.at)
     return _Span(previous_time, step.at, is_exact=False)
 

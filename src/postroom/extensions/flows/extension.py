@@ -28,7 +28,7 @@ from postroom.extensions.results.output_rows import OutputPart
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
-from . import cancelling, erasing, step_handler
+from . import cancelling, erasing, pauses, step_handler
 from .failure import FinalFailure, failure_of_burial
 from .lost_result import checkpoint_of
 from .machine import BuryInput, DropInput, FollowUp, token_of
@@ -64,6 +64,11 @@ class Flows(Extension):
         return has_flow(queue) and off_the_loop(partial(FlowStore(queue).load, message.id)) is not None
 
     def admit(self, queue: str, message: Message) -> None:
+        """Raises Drop for a step that is not needed, and Paused for one that belongs to something paused."""
+        self._drop_if_unneeded(queue, message)
+        pauses.check(pauses.inherited_targets(queue, message), message)
+
+    def _drop_if_unneeded(self, queue: str, message: Message) -> None:
         """Raises Drop for the event of a step that has a result already, or whose flow has gone on without it. A
         child flow that has begun is let through, unless another of its events is a dead letter."""
         if h.STEP not in message.headers or h.RUNNER in message.headers:
@@ -80,7 +85,9 @@ class Flows(Extension):
             raise Drop(f"flow {key.flow} of {key.queue} has the result of this step, or no longer waits for it")
 
     async def admit_async(self, queue: str, message: Message) -> None:
-        if h.STEP not in message.headers or message.is_repeated or not await step_handler.is_surely_awaited(message):
+        is_usual = h.STEP in message.headers and not message.is_repeated
+        is_usual = is_usual and not pauses.may_be_paused(pauses.inherited_targets(queue, message))
+        if not is_usual or not await step_handler.is_surely_awaited(message):
             await super().admit_async(queue, message)
 
     def on_result(self, attempt: Attempt, result: Any) -> None:

@@ -169,8 +169,7 @@ class Run(_Operations):
                 return self._job(function, args, kwargs, once=once)
             step = execution.find_step(function, args, kwargs, self._options, once=once)
             if step.row is None:
-                if reason := execution.why_to_pause():
-                    execution.pause(step, reason)
+                execution.leave_if_due(step, function)
                 execution.start(step)
                 act = partial(unless_cut_short, partial(function, *args, **kwargs))
                 try:
@@ -331,8 +330,8 @@ class AsyncRun(_Operations):
             await self._refuse_overlap()
             step = execution.find_step(function, args, kwargs, self._options, once=once)
             if step.row is None:
-                if reason := execution.why_to_pause():
-                    await call_in_thread(partial(execution.pause, step, reason))
+                if execution.may_leave(function):
+                    await call_in_thread(partial(execution.leave_if_due, step, function))
                 await (call_in_thread if once else self._unless_cancelled)(partial(execution.start, step))
                 try:
                     check_attempts(current_attempt(), self._options.retries)

@@ -34,7 +34,7 @@ from postroom.extend import (
 from postroom.extensions.calls.definition import JobDefinition, definition_of
 from postroom.extensions.results.retries import retry_while_unavailable
 
-from . import old_data
+from . import old_data, pauses
 from .definition import Definition, StepOptions
 from .exactly_once import check_step
 from .fingerprint import StepSource
@@ -140,14 +140,23 @@ class ParallelItems(Struct):
         if h.SCHEDULE in own_headers:
             inherited[h.SCHEDULE] = own_headers[h.SCHEDULE]
         priority = h.priority(own_headers)
+        pause_headers = pauses.headers_for_item(attempt.queue, attempt.messages[0])
+        pause_headers_of_jobs = {
+            path: pauses.headers_for_item(attempt.queue, attempt.messages[0], called.route.name)
+            for path, function in functions.items()
+            if (called := job_in(function)) is not None
+        }
         events = []
         for item, payload in enumerate(self.payloads, 1):
             job = self.jobs.get(item)
             if job is not None:
-                events.append((job.route.name, self._message_for_job(job, payload, inherited, priority)))
+                message = self._message_for_job(job, payload, inherited, priority)
+                message.headers.update(pause_headers)
+                events.append((job.route.name, message))
                 continue
             portable = self._portable(payload, functions)
             message = new_message(self.queue, portable, _NO_ID, priority=priority, headers=inherited)
+            message.headers.update(pause_headers_of_jobs.get(self.function_of(item), pause_headers))
             if self.queue.inherits_tenants and h.LIMIT_KEY in own_headers:
                 message.headers[h.FAIR_KEY] = own_headers[h.LIMIT_KEY]
             elif h.FAIR_KEY in own_headers:

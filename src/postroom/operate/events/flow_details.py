@@ -32,7 +32,16 @@ from postroom.extensions.results.outcomes import stored_outcome
 from postroom.extensions.results.results import ResultRow
 
 from .calls import DisplayedCall, describe_call
-from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, describe_situation, find_flow
+from .flows import (
+    REWINDABLE,
+    STATES,
+    UNFINISHED_FLOW_STATES,
+    Flow,
+    StateName,
+    describe_situation,
+    find_flow,
+    pause_describer,
+)
 from .hits import finished_hit
 from .item_times import ItemTime, read_item_times
 
@@ -187,7 +196,9 @@ class FlowDetails(Struct, frozen=True):
     @property
     def situation(self) -> str:
         """Where the flow's event is or, if it has none, what the flow waits for, in words."""
-        return self.event.where if self.event else describe_situation(self.flow)
+        if self.event is None or (self.flow.pause and self.event.state is EventState.READY):
+            return describe_situation(self.flow)
+        return self.event.where
 
     @property
     def checkpoints(self) -> list[FlowStep]:
@@ -225,6 +236,8 @@ def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
         event = None
     if event is not None:  # The event is more recent: the flow may not have begun, or was requeued just now.
         flow.state = "dead" if event.state is EventState.DEAD else "running"
+        if flow.state == "running" and not flow.pause:
+            flow.pause = pause_describer(broker, queue)(None)
     steps = _read_steps(broker, flow, event)
     start_event = flow_start_event(broker, flow)
     if start_event is None:

@@ -1,7 +1,8 @@
 """Lists flows with what they wait for, and rewinds them."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Final, Literal
 
 import msgspec
@@ -16,6 +17,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import Phase
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.lines.closures import stored_rules
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.queues.roles import owning_queue, role_of
@@ -25,6 +27,7 @@ from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
 from postroom.extensions.flows.machine import FollowUp, RewindInput, template
 from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
+from postroom.extensions.flows.pauses import PauseTarget, inherited_targets, own_targets
 from postroom.extensions.flows.record import NOTIFIED, FlowRecord, begun_in, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.flow_rows import FlowRows, count_by_state, require_flow_rows
@@ -72,6 +75,7 @@ class Flow(Struct):
         error: Why it is dead.
         cancelling: Whether it was cancelled, and has yet to compensate.
         turn: How often it has restarted.
+        pause: Which pause keeps it from starting its next step, in words. It is empty if there is none.
     """
 
     queue: str
@@ -85,6 +89,7 @@ class Flow(Struct):
     notifications: list[str] = []
     cancelling: bool = False
     turn: int = 0
+    pause: str = ""
 
     @property
     def age(self) -> float | None:
@@ -233,15 +238,36 @@ def flows_by_state(
 ) -> list[Flow]:
     """Returns up to ``limit`` flows for each of these states, those that entered it earliest first."""
     flow_rows = require_flow_rows(broker, queue)
+    describe_pause = pause_describer(broker, queue)
     flows = []
     for state, name in STATES.items():
         if name in states:
             for flow_id, row in flow_rows.flows(state, limit):
-                flows.append(_flow_from_row(flow_rows, queue, flow_id, row))
+                flows.append(_flow_from_row(flow_rows, queue, flow_id, row, describe_pause))
     return flows
 
 
-def _flow_from_row(flow_rows: FlowRows, queue: str, flow_id: str, row: ResultRow) -> Flow:
+def pause_describer(broker: Broker, queue: str) -> Callable[[Message | None], str]:
+    """Returns a function that finds the ``Flow.pause`` for a flow's event. It asks the broker nothing twice."""
+    rules = None
+    if broker.controls is not None and broker.controls.pauses(queue, 1):
+        rules = stored_rules(broker.controls, queue)
+
+    @cache
+    def is_paused(target: PauseTarget) -> bool:
+        return target.is_paused(broker)
+
+    def describe(event: Message | None) -> str:
+        event = event or Message("", b"null", {}, 0.0)
+        targets = own_targets(queue, event, rules) + inherited_targets(queue, event)
+        return next((f"{target} is paused" for target in targets if is_paused(target)), "")
+
+    return describe
+
+
+def _flow_from_row(
+    flow_rows: FlowRows, queue: str, flow_id: str, row: ResultRow, describe_pause: Callable[[Message | None], str]
+) -> Flow:
     record = stored_in(row).record
     flow = Flow(
         queue,
@@ -251,6 +277,8 @@ def _flow_from_row(flow_rows: FlowRows, queue: str, flow_id: str, row: ResultRow
         cancelling=bool(record.cancellation),
         turn=record.turn,
     )
+    if flow.state in ("running", "waiting", "sleeping"):
+        flow.pause = describe_pause(record.event)
     if row.state == FlowState.RUNNING:
         for checkpoint in flow_rows.latest_steps(flow_id, 1, 0):
             if record.is_current(checkpoint.step):
@@ -273,7 +301,7 @@ def find_flow(broker: Broker, queue: str, prefix: str) -> Flow | None:
     flow_rows = require_flow_rows(broker, queue)
     row = flow_rows.one(prefix)
     if row is not None:
-        return _flow_from_row(flow_rows, queue, prefix, row)
+        return _flow_from_row(flow_rows, queue, prefix, row, pause_describer(broker, queue))
     candidates = flow_rows.find_unfinished_ids(prefix, MAX_CANDIDATES)
     ids = [flow_id for flow_id in candidates if abbreviates(prefix, flow_id)]
     if not ids or names_another_event(broker, queue, prefix, ids[0]):
@@ -285,8 +313,8 @@ def find_flow(broker: Broker, queue: str, prefix: str) -> Flow | None:
 
 
 def summarize_flow(flow: Flow) -> str:
-    """Describes the situation for a list of flows, preceded by a note if the flow is being cancelled."""
-    phrases = [describe_situation(flow)]
+    """Describes the situation for a list of flows, preceded by notes if the flow is paused or being cancelled."""
+    phrases = [safe(flow.pause), describe_situation(flow)]
     if flow.cancelling:
         phrases.insert(0, FLOW_IS_CANCELLING)
     return "; ".join(filter(None, phrases))
@@ -304,5 +332,5 @@ def describe_situation(flow: Flow) -> str:
             return f"after step {safe(flow.step)}"
         return f"step {safe(flow.step)}"
     if flow.state in (Phase.WAITING, Phase.SLEEPING):
-        return FLOW_IS_RESUMING
+        return "" if flow.pause else FLOW_IS_RESUMING
     return first_line(prefix_with_step(failed_step(flow.error), extract_exception(flow.error)))

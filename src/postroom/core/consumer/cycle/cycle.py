@@ -114,6 +114,9 @@ class Cycle:
                 if not queue.gate.delay_here(event, delay):
                     self._settlement.postpone(event, delay)
                 return
+        if queue.subscription.paused:  # The event has waited here for its retry.
+            self._settlement.give_back([event, *queue.gate.withdraw_followers(event)])
+            return
         if queue.recovery.divert(event):
             return
         if self._holds.postpone_if_held(queue, event):

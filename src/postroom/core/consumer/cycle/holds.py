@@ -153,8 +153,10 @@ class Holds:
         self._settlement.give_back(queue.withdraw(predicate))
 
     def _recall(self, queue: QueueState, predicate: Callable[[InFlightEvent], bool]) -> None:
-        """Asks the executors to give back the selected events that they have not started."""
+        """Asks the executors to give back the selected events that they have not started, and warns those that
+        have started."""
         if self._executors is not None:
+            self._executors.warn_of_pause(queue.name, predicate)
             self._recalled_events = {event for event in self._recalled_events if event.state is InFlightState.RUNNING}
             self._recalled_events.update(self._executors.recall_unstarted(queue.name, predicate))
 

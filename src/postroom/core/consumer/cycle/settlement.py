@@ -153,8 +153,8 @@ class Settlement:
 
     def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
         """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
-        unsubscribed. Settles cancelled ones, and forgets those whose delivery is invalid. With ``alone``, they will
-        run in isolation. Returns the queues to feed."""
+        unsubscribed or paused. Settles cancelled ones, and forgets those whose delivery is invalid. With ``alone``,
+        they will run in isolation. Returns the queues to feed."""
         events_by_queue: dict[str, list[InFlightEvent]] = {}
         for event in events:
             if event.cancelled is not None:
@@ -170,7 +170,7 @@ class Settlement:
             queue = self._queues[queue_name]
             if alone and len(queue_events) == 1:  # Half of a batch is not worth a run for each of its events.
                 queue.suspects.remember(queue_events[0])
-            if not queue.is_subscribed:
+            if not queue.is_subscribed or queue.subscription.paused:
                 self.give_back(queue_events)
                 continue
             for event in queue_events:

@@ -271,6 +271,11 @@ class Executors:
                 recalled_events += events
         return recalled_events
 
+    def warn_of_pause(self, queue: str, predicate: Callable[[InFlightEvent], bool] = lambda _: True) -> None:
+        """Tells the handlers of the selected events that these may be paused, so that a flow checks before a step."""
+        for executor in self.all:
+            executor.workload.warn_of_pause(queue, predicate)
+
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether an executor holds the event and has not started it."""
         return any(executor.workload.has_not_started(event) for executor in self.all)

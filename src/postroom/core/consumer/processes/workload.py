@@ -160,6 +160,7 @@ class Workload:
             while place in self.events:
                 place = place % (PLACES - 1) + 1
             self.events[place] = event
+            self.scoreboard.may_be_paused[place] = False
             event.state = InFlightState.RUNNING
             # The event may have run before.
             event.progress = None
@@ -242,6 +243,11 @@ class Workload:
                 self._forbid_start(place)
                 selected_events.append(event)
         return selected_events
+
+    def warn_of_pause(self, queue: str, predicate: Callable[[InFlightEvent], bool]) -> None:
+        for place, event in self.events.items():
+            if event.delivery.queue == queue and predicate(event):
+                self.scoreboard.may_be_paused[place] = True
 
     def _forbid_start(self, place: int) -> None:
         self._recalled_places.add(place)

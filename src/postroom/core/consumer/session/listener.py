@@ -111,7 +111,7 @@ class SessionListener:
         log.warning("%s is paused, so none of its jobs start. To resume it, run: postroom resume %s", queue, queue)
         self._holds.forget(self._queues[queue])
         self._subscriptions.note_paused(self._queues[queue])
-        self.on_recall(queue, lambda _: True)
+        self._holds.give_back(self._queues[queue], lambda _: True)
 
     def on_hold(self, queue: str, seconds: float) -> None:
         self._subscriptions.note_paused(self._queues[queue])

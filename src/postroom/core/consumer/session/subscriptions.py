@@ -57,6 +57,8 @@ class Subscriptions:
         self._active_queues.add(queue)
         # The session reports neither a pause nor its end until the next subscription.
         queue.subscription.paused = False
+        if self._executors is not None:
+            self._executors.warn_of_pause(queue.name)
         self._holds.forget(queue)
         if queue.is_subscribed:
             queue.subscription.is_open = False
