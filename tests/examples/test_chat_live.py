@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import APIResponse, Browser, Page, Route, expect
 
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
@@ -223,3 +223,112 @@ def test_the_chat_works_without_javascript(chat: Run, browser: Browser) -> None:
     page.fill("#text", "no script")
     page.click(".composer button")
     expect(page.get_by_text("no script")).to_be_visible()
+
+
+def invite(page: Page, chat: Run, *addresses: str) -> None:
+    page.goto(f"{chat.url}t/babbage/invite/")
+    page.fill("[name=addresses]", " ".join(addresses))
+    page.click("main form button")
+    expect(page.locator(".result")).to_contain_text("on the way")
+
+
+def test_people_shows_the_last_invitation_although_answers_are_slow(chat: Run, browser: Browser) -> None:
+    dana = sign_in(browser, chat.url, "demo@example.com")
+    people = dana.context.new_page()
+    people.goto(f"{chat.url}t/babbage/people/")
+    # The server answers the first refresh at once, but the page gets that answer only after all mails are sent.
+    held: list[tuple[Route, APIResponse]] = []
+    people.route(people.url, lambda route: route.continue_() if held else held.append((route, route.fetch())))
+    invite(dana, chat, "early@example.com")
+    eventually(lambda: people.title() and held)  # Playwright runs its callbacks only during a call.
+    invite(dana, chat, *(f"guest{number}@example.com" for number in range(29)))
+    dana.goto(people.url)
+    expect(dana.locator(".progress")).to_have_text(re.compile(r"^(\d+) of \1 done$"))
+    route, old_answer = held[0]
+    route.fulfill(response=old_answer)
+    expect(people.locator(".progress")).to_have_text(dana.inner_text(".progress"))
+    dana.context.close()
+
+
+START_AT = """document.addEventListener("DOMContentLoaded", () => {
+  const tag = document.getElementById("postroom-live");
+  tag.textContent = JSON.stringify({ ...JSON.parse(tag.textContent), since: %s });
+})"""
+
+
+def test_events_that_a_page_already_shows_do_not_change_its_unread_count(chat: Run, browser: Browser) -> None:
+    grace = sign_in(browser, chat.url, "grace@example.com")
+    dana = sign_in(browser, chat.url, "demo@example.com")
+    general, lunch = dana.url, f"{chat.url}t/babbage/c/lunch/"
+    earlier = json.loads(dana.inner_text("#postroom-live"))["since"]
+
+    def post(text: str) -> None:
+        say(grace, text)
+        expect(grace.locator(".message").last).to_have_text(text)
+
+    grace.goto(lunch)
+    post("soup")
+    dana.goto(lunch)
+    dana.goto("about:blank")
+    post("salad")
+    # A page's position may be some seconds old. This one gets both messages again, and that Dana has read the first.
+    dana.add_init_script(START_AT % json.dumps(earlier))
+    dana.goto(general)
+    badge = dana.locator(".channels a", has_text="lunch").locator(".count")
+    for text, unread in (("bread", "2"), ("cheese", "3")):
+        post(text)
+        expect(badge).to_have_text(unread)
+    dana.context.new_page().goto(lunch)
+    expect(badge).to_be_hidden()
+    for page in (dana, grace):
+        page.context.close()
+
+
+def open_invitation(browser: Browser, chat: Run, address: str) -> Page:
+    """Returns the form with which a new guest joins, filled in."""
+    dana = sign_in(browser, chat.url, "demo@example.com")
+    invite(dana, chat, address)
+    dana.context.close()
+    guest = browser.new_context().new_page()
+    mail = guest.get_by_text("invites you")
+    eventually(lambda: guest.goto(f"{chat.url}mailbox/?to={address}") and mail.count())
+    mail.click()
+    guest.click("a[href*='/join/']")
+    guest.fill("[name=name]", "Guest")
+    guest.fill("[name=password]", "difference engine")
+    return guest
+
+
+def test_two_joins_at_the_same_time_both_lead_to_the_team(chat: Run, browser: Browser) -> None:
+    guest = open_invitation(browser, chat, "twice@example.com")
+    answers = guest.evaluate("""() => {
+      const body = new URLSearchParams(new FormData(document.querySelector("main form")));
+      const send = () => fetch("", { method: "POST", body }).then(({ status, url }) => [status, url]);
+      return Promise.all([send(), send()]);
+    }""")
+    assert answers == [[200, f"{chat.url}t/babbage/c/general/"]] * 2
+    guest.context.close()
+
+
+def test_a_double_click_on_join_sends_one_request(chat: Run, browser: Browser) -> None:
+    guest = open_invitation(browser, chat, "double@example.com")
+    guest.evaluate("addEventListener('submit', () => (sessionStorage.sent = Number(sessionStorage.sent ?? 0) + 1))")
+    guest.dblclick("main button")
+    expect(guest.get_by_text("Welcome to Babbage & Co!")).to_be_visible()
+    assert guest.evaluate("sessionStorage.sent") == "1"
+    guest.context.close()
+
+
+def test_the_demo_user_enqueues_a_job_and_runs_it_again(chat: Run, browser: Browser) -> None:
+    page = sign_in(browser, chat.url, "demo@example.com")
+    page.goto(f"{chat.url}queues/queue/send_invitations/")
+    page.get_by_role("link", name="Enqueue").click()
+    page.fill("[name=argument-invitation_ids]", "[404]")
+    page.get_by_role("button", name="Enqueue").click()
+    page.get_by_role("link", name="Run again").click()
+    first = page.url.rpartition("=")[2]
+    expect(page.locator("[name=argument-invitation_ids]")).to_have_value(re.compile("404"))
+    page.locator(".dashboard form[method=post] button").last.click()
+    expect(page.get_by_role("link", name="Run again")).to_be_visible()
+    assert first not in page.url
+    page.context.close()

@@ -13,6 +13,7 @@ def test_staff_may_look_and_repair(make_user, client):
     assert "message_sender" in client.get("/queues/").content.decode()
     assert "Pause" in client.get("/queues/queue/message_sender/").content.decode()
     assert client.get("/queues/enqueue/send_invitations/").status_code == 200
+    assert "delete_expired_sessions" in client.get("/queues/schedules/").text
 
 
 @pytest.mark.parametrize("debug", [True, False])
