@@ -50,7 +50,7 @@ def run(args: Any) -> None:
         show(f"{confirmation}; to resume: {resume_command(name, args.key)}")
         return
     broker = broker_for(args)
-    queues = find_queues(broker, args)
+    queues = pauses.without_signals(name, find_queues(broker, args))
     watch = pauses.PauseWatch(broker, queues)
     earlier = pauses.pause(broker, name, queues, command_actor(), args.reason)
     subject = "everything" if args.all else name

@@ -11,11 +11,13 @@ from msgspec import Struct
 
 from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.report import ConsumerReport
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.merged_reports import expanded
 from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, ReportQuestion
+from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError
 from postroom.operate.events.audit import Actor, AuditEntry, latest_pauses, record_change
 from postroom.operate.queue_names import known_queues
@@ -37,6 +39,11 @@ class Activity(Struct, frozen=True):
 
     busy: list[ConsumerReport]
     unknown: list[str]
+
+
+def without_signals(name: str, queues: list[str]) -> list[str]:
+    """Returns the queues of a group that a pause stops. A flow's signals go on, so that it can be cancelled."""
+    return [queue for queue in queues if queue == name or role_of(queue) is not QueueRole.SIGNALS]
 
 
 def pause(broker: Broker, name: str, queues: list[str], actor: Actor, reason: str) -> AuditEntry | None:
@@ -68,6 +75,14 @@ def resume(broker: Broker, name: str, queues: list[str], actor: Actor, reason: s
             broker.resume(queue)
             record_change(broker, actor, "resume", queue, f"resumed {subject(queue)}", reason)
     return kept
+
+
+def describe_pause_of_all(broker: Broker) -> str:
+    """Returns sentences about the pause of all queues, or an empty string if there is none. Raises BrokerError."""
+    if not broker.is_paused(ALL_QUEUES):
+        return ""
+    entry = _find_pauses(broker, [ALL_QUEUES]).get(ALL_QUEUES)
+    return "Everything is paused." if entry is None else f"Everything was paused {describe_pause(entry)}"
 
 
 def _find_pauses(broker: Broker, queues: list[str]) -> dict[str, AuditEntry]:

@@ -9,6 +9,7 @@ from postroom.base.policy.report import ConsumerReport, HeldEventReport
 from postroom.base.wire import headers as wire_headers
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
@@ -105,6 +106,34 @@ def test_a_pause_outlives_restarts_and_meets_new_consumers(site: Site, queue: st
     second.resume(queue)
     consumer.wait_resumed(queue)
     assert ids(consumer.next(queue, 2)) == ids(sent)
+
+
+def test_a_pause_of_all_queues_meets_new_ones_and_leaves_own_pauses(site: Site, broker: Broker, queue: str) -> None:
+    own, later = new_queue(), new_queue()
+    broker.declare(queue)
+    broker.declare(own)
+    broker.pause(own)
+    consumer = site.consumer()
+    consumer.subscribe(queue, 5)
+    eventually(lambda: broker.figures(queue).consumers == 1, "it consumes")
+    broker.pause(ALL_QUEUES)
+    try:
+        consumer.wait_paused(queue)
+        newcomer = site.consumer()
+        broker.publish(later, sent_later := messages(1), 0, 30)
+        newcomer.subscribe(later, 5)
+        newcomer.wait_paused(later)
+        broker.resume(queue)
+        broker.publish(queue, sent := messages(2), 0, 30)
+        assert [broker.figures(name).paused for name in (queue, later)] == [True, True]
+        assert [broker.is_paused(name) for name in (ALL_QUEUES, own, queue)] == [True, True, False]
+        assert ALL_QUEUES not in broker.queues()
+        assert not [*consumer.rest(), *newcomer.rest()]
+    finally:
+        broker.resume(ALL_QUEUES)
+    assert ids(consumer.next(queue, 2)) == ids(sent)
+    assert ids(newcomer.next(later, 1)) == ids(sent_later)
+    assert [broker.figures(name).paused for name in (queue, own)] == [False, True]
 
 
 def test_each_subscription_to_a_paused_queue_is_notified(site: Site, broker: Broker, queue: str) -> None:

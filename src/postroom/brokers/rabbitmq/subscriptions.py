@@ -292,6 +292,8 @@ class Subscriptions:
                     await self.align(shard, fresh=False)
                 pause.is_reported = True
                 self.listener.on_pause(subscription.queue)
+                if subscription.channel is None:  # A queue that is missing would look as if it had no worker.
+                    await topology.declare_queue(connection, subscription.queue)
             elif pause.is_reported and not pause.is_paused:
                 pause.is_reported = False
                 self.listener.on_resume(subscription.queue)

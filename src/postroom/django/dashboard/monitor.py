@@ -22,6 +22,7 @@ from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.periods import PERIODS, Period
 from postroom.operate.health.problems import ProblemFinder, combine_by_cause
 from postroom.operate.health.queue_summary import QueueSummary, summarize_queues
+from postroom.operate.pauses import describe_pause_of_all
 from postroom.operate.queue_names import known_queues, with_flow_queues
 
 from .background import BackgroundCache
@@ -38,6 +39,8 @@ PAGE_TIMEOUT: Final = 0.2
 COST_REFRESH_INTERVAL: Final = 10.0
 COST_TIMEOUT: Final = 1.0
 """Seconds that a page waits for the costs of a period before it shows them as unknown."""
+PAUSE_TIMEOUT: Final = 1.0
+"""Seconds that a page waits to learn whether all queues are paused."""
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
@@ -87,6 +90,7 @@ class BrokerMonitor:
         snapshot: The state of all queues, which is a few seconds old at most if the broker answers in time.
         answers: The consumers that are alive, including those that are stopping or serve only paused queues.
         dead_letters: The dead letters, grouped by their errors.
+        pause_of_all: Sentences about the pause of all queues, or an empty string.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -96,6 +100,7 @@ class BrokerMonitor:
         self.snapshot = BackgroundCache(self._read, self._refresh_interval, PAGE_TIMEOUT)
         self.answers = BackgroundCache(self._ask_everyone, self._refresh_interval, PAGE_TIMEOUT)
         self.dead_letters = DeadLetterCache(broker)
+        self.pause_of_all = BackgroundCache(lambda: describe_pause_of_all(broker), REFRESH_INTERVAL, PAGE_TIMEOUT)
         self._costs = {
             period: BackgroundCache(CostReader(broker, period).read, COST_REFRESH_INTERVAL, PAGE_TIMEOUT)
             for period in PERIODS.values()
@@ -127,6 +132,13 @@ class BrokerMonitor:
             return self._costs[period].get(COST_TIMEOUT)
         except (TimeoutError, PostroomError):  # The charts say why the metrics cannot be read.
             return None
+
+    def get_pause_of_all(self) -> str:
+        """Returns ``pause_of_all``, or an empty string if the broker does not answer, which the pages say anyway."""
+        try:
+            return self.pause_of_all.get(PAUSE_TIMEOUT)
+        except (TimeoutError, PostroomError):
+            return ""
 
     def forget(self, queue: str) -> None:
         """Invalidates the cache after a change to this queue."""

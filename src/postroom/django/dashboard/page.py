@@ -25,6 +25,7 @@ from postroom.errors import PostroomError, PublishUnknown
 from postroom.extend import broker
 from postroom.operate.events.audit import Actor, record_change
 
+from .monitor import get_monitor
 from .without_project import Visitor, render
 
 log = logging.getLogger("postroom")
@@ -32,6 +33,7 @@ log = logging.getLogger("postroom")
 SECTIONS: Final = {
     "queue": "overview",
     "waiting": "overview",
+    "pause_all": "overview",
     "enqueue": "overview",
     "enqueue_choice": "overview",
     "flow": "flows",
@@ -107,6 +109,7 @@ def render_page(
         "heading": heading,  # Layouts such as the admin's would repeat a variable called "title".
         "frame": f"postroom/dashboard/{frame}.html",
         "section": SECTIONS.get(name, name),
+        "pause_of_all": get_monitor().get_pause_of_all(),
         **context,
     }
     if queue:

@@ -1,16 +1,55 @@
-"""Pauses and resumes a queue or all queues for the dashboard's forms, and says what has happened."""
+"""The page that pauses and resumes all queues, and the same actions for the page of one queue."""
 
 import logging
+from typing import Any, Final
 
-from django.http import HttpRequest
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
 
 from postroom.base.text.printable import safe
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.django.submissions import show_notice
 from postroom.extend import Broker
 from postroom.operate import pauses
 from postroom.operate.events.audit import Actor
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.queue_names import known_queues
+
+from .consumers import build_running_context
+from .monitor import get_monitor
+from .page import may_change, page, render_page
 
 log = logging.getLogger("postroom")
+
+MAX_RUNNING: Final = 50
+
+
+@page("POST")
+def pause_all(request: HttpRequest) -> HttpResponse:
+    """Offers to pause all queues. While they are paused, it shows what still runs, and offers to resume them."""
+    monitor = get_monitor()
+    broker = monitor.broker
+    is_allowed = all(may_change(request.user, queue) for queue in known_queues(broker) or [ALL_QUEUES])
+    if request.method == "POST":
+        if not is_allowed:
+            raise PermissionDenied
+        try:
+            if "pause" in request.POST:
+                pause(request, broker, ALL_QUEUES, [ALL_QUEUES])
+            elif "resume" in request.POST:
+                resume(request, broker, ALL_QUEUES, [ALL_QUEUES])
+        finally:
+            monitor.snapshot.forget()
+            monitor.pause_of_all.forget()
+        return redirect("postroom:pause_all")
+    description = pauses.describe_pause_of_all(broker)
+    context: dict[str, Any] = {"live": True, "pause_of_all": description, "is_allowed": is_allowed}
+    if description:
+        activity = pauses.PauseWatch(broker, [ALL_QUEUES]).wait(idle_timeout=0)
+        states = [ListedQueue(report.queue, None, reports=[report]) for report in activity.busy]
+        context |= {"activity": activity, **build_running_context(states, request.user, MAX_RUNNING)}
+    return render_page(request, "pause_all", "Pause all queues", context)
 
 
 def pause(request: HttpRequest, broker: Broker, name: str, queues: list[str]) -> None:
@@ -37,6 +76,8 @@ def resume(request: HttpRequest, broker: Broker, name: str, queues: list[str]) -
     notice = f"You have resumed {pauses.subject(name)}."
     if kept:
         notice += f" These were paused separately, and stay paused: {', '.join(kept)}."
+    if broker.is_paused(ALL_QUEUES):
+        notice += " No job starts yet, because everything is still paused."
     show_notice(request, notice)
 
 

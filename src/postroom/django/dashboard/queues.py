@@ -75,7 +75,7 @@ def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpRe
         "flow_parts": group.queues[1:],
         "by_consumer": build_failure_rows(metrics, group.queues),
         "max_compared": MAX_COMPARED,
-        "paused": summary.is_paused,
+        "paused": summary.is_paused and monitor.broker.is_paused(queue),
         "held_for": describe_duration(summary.held_for) if summary.held_for else "",
         "can_end_hold": state.figures_or_empty.held_for > 0,
         "verdict": pluralize(len(problems), "problem") if problems else "No problems",

@@ -9,6 +9,7 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.base.state_table import AUDIT, DEAD, FAILURES, QUEUE_WORKERS, STATES, WORKERS
 from postroom.extend import owning_queue
+from postroom.operate.health.check_texts import RESUME_ALL_REMEDY
 
 from .monitor import Snapshot
 from .page import may_change
@@ -26,6 +27,8 @@ def find_remedies(problem: Problem, snapshot: Snapshot, user: Any) -> list[Remed
     """Returns what the dashboard offers this user for a problem. That is nothing if only the server can solve it."""
     page = STATES[problem.state].page
     queue = problem.queue
+    if problem.remedy == RESUME_ALL_REMEDY:
+        return [Remedy("Show the pause", reverse("postroom:pause_all"))]
     if page is None or not page.path(queue):
         return []
     remedies = [Remedy(page.label, reverse("postroom:queues") + page.path(queue))]

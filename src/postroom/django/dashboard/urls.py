@@ -41,6 +41,7 @@ urlpatterns = [
     path("search/<slug:name>/", _lazy_view("search_actions.bulk_action"), name="action"),
     path("event/<path:queue>/", _lazy_view("event.event_detail"), name="event"),
     path("enqueue/<path:queue>/", _lazy_view("enqueue.enqueue_form"), name="enqueue"),
+    path("pause/", _lazy_view("pausing.pause_all"), name="pause_all"),
     path("audit/", _lazy_view("audit.audit_log"), name="audit"),
     path("dead/", _lazy_view("dead_letter_pages.error_list"), name="dead"),
     path("dead/<path:queue>/<slug:error>/", _lazy_view("dead_letter_pages.error_detail"), name="error"),

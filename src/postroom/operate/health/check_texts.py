@@ -34,6 +34,7 @@ MAX_KEY_LENGTH: Final = 200
 RESTS_AFTER_RELOAD: Final = "A reload has changed the queue's options, so no job starts until the running ones end."
 NO_ANSWER: Final = "A worker is not responding. It may be stuck, or may have lost its connection to the broker."
 PAUSED_HEADLINE: Final = "The queue is paused."
+RESUME_ALL_REMEDY: Final = "postroom resume --all"
 
 
 def describe_state(

@@ -9,10 +9,12 @@ from postroom.base.wire.headers import KEY
 from postroom.core.queues import registry
 from postroom.core.queues.groups import declared_groups
 from postroom.core.runtime.runtime import broker
+from postroom.django.dashboard import pausing
+from postroom.django.dashboard.without_project import Visitor
 from postroom.django.schedules.models import Schedule
 from postroom.errors import WrongPayload
 from postroom.operate.health.backlog import queues_by_consumer
-from postroom.operate.queue_names import require_queues
+from postroom.operate.queue_names import require_queues, with_parts
 from postroom.processors.tasks import PostroomBackend
 from postroom.processors.tasks.api import InvalidTask
 
@@ -173,6 +175,20 @@ def test_only_an_option_for_the_whole_backend_keeps_the_shared_queue(postroom, s
 
 def test_a_pause_of_a_shared_queue_includes_the_queues_of_its_tasks():
     assert require_queues(broker(), "tasks.gpu.high") == ["tasks.gpu.high", "task.shop.tasks.render"]
+
+
+def test_the_dashboard_pauses_the_queues_of_tasks_and_leaves_their_own_pauses(rf):
+    def press(button, queue):
+        request = rf.post("/", {button: ""})
+        request.user = Visitor("ada", True, None, None, None, "")
+        getattr(pausing, button)(request, broker(), queue, with_parts(broker(), queue))
+
+    double, halve = (f"task.{task.module_path}" for task in (tasks.double, tasks.halve))
+    press("pause", double)
+    press("pause", "tasks.default")
+    assert broker().is_paused(halve)
+    press("resume", "tasks.default")
+    assert [broker().is_paused(queue) for queue in ("tasks.default", halve, double)] == [False, False, True]
 
 
 def test_a_call_from_before_an_override_with_shared_queues_still_runs(postroom, settings):

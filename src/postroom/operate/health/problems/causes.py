@@ -10,7 +10,7 @@ from postroom.base.formatting import NAMES_SHOWN, format_names, pluralize
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.base.policy.error_groups import without_details
 from postroom.base.problem import BACKLOGS, Problem, with_errors
-from postroom.operate.health.check_texts import NO_ANSWER, describe_waiting
+from postroom.operate.health.check_texts import NO_ANSWER, RESUME_ALL_REMEDY, describe_waiting
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY
 
 SEVERAL_QUEUES: Final = "several queues"
@@ -47,6 +47,7 @@ class _SharedCause(Struct, frozen=True):
 
 
 _ABSENT_WORKER: Final = _SharedCause("absent worker")
+_PAUSE_OF_ALL: Final = _SharedCause("pause", subject="all queues")
 
 
 def combine_by_cause(problems: Iterable[Problem], min_queues: int = 2) -> list[Problem]:
@@ -84,6 +85,8 @@ def _identify_cause(problem: Problem) -> _SharedCause | None:
     state = problem.state
     if problem.subject != problem.queue:
         return None
+    if problem.remedy == RESUME_ALL_REMEDY:
+        return _PAUSE_OF_ALL
     if state is CheckState.NO_CONSUMERS and problem.remedy == WITHOUT_WORKER_REMEDY:
         return _SharedCause(state, subject="queues of no known worker", min_queues=MANY_QUEUES)
     if state is CheckState.NO_CONSUMERS or (state is CheckState.NO_QUEUE and problem.level is Level.CRITICAL):
@@ -119,6 +122,10 @@ def _combine(cause: _SharedCause, members: Sequence[Problem]) -> Problem:
             remedy += " " + " ".join(queues)
         if any(member.state is CheckState.NO_CONSUMERS for member in members):
             state = CheckState.NO_CONSUMERS
+    elif cause is _PAUSE_OF_ALL:
+        description = f"{worst_problem.what} {describe_waiting(count)}"
+        if any(member.state is CheckState.OLD_PAUSE for member in members):
+            state = CheckState.OLD_PAUSE
     elif state is CheckState.NO_ANSWER:
         description = f"{NO_ANSWER} This affects {queue_list}. {describe_waiting(count)}"
     elif cause.detail:

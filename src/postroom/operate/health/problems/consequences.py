@@ -41,8 +41,9 @@ def without_consequences(problems: list[Problem]) -> list[Problem]:
             return True
         if problem.state is CheckState.SCHEDULE_LATE:
             return problem.queue in worst_by_subject and worst_by_subject[problem.queue].state in UNSERVED_STATES
-        # The consumers of a flow's queue also serve its steps and its signals.
+        # The consumers of a flow's queue also serve its steps and its signals, and its pause covers its steps.
         owner_problem = worst_by_subject.get(owners.get(problem.subject, ""))
-        return problem.state in UNSERVED_STATES and owner_problem is not None and owner_problem.state is problem.state
+        is_shared = problem.state in (*UNSERVED_STATES, CheckState.PAUSED, CheckState.OLD_PAUSE)
+        return is_shared and owner_problem is not None and owner_problem.state is problem.state
 
     return [problem for problem in problems if not is_consequence(problem)]

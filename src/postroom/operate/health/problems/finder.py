@@ -10,6 +10,7 @@ from msgspec import structs
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import BACKLOGS, Problem, broker_problem, headline, with_cause
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
@@ -161,14 +162,15 @@ class ProblemFinder:
             problems += find_control_problems(self._broker, states)
         pauses: dict[str, AuditEntry] = {}
         with _report_read_error("audit log", problems):
-            pauses = latest_pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])
+            if paused_queues := [name for name, state in states.items() if _is_paused(state)]:
+                pauses = latest_pauses(self._broker, [ALL_QUEUES, *paused_queues])
         broken_schedules = {problem.subject for problem in problems if problem.state is CheckState.SCHEDULE_BROKEN}
         get_thresholds = self._get_thresholds or queue_state.declared_thresholds()
         for queue, state in states.items():
             problems += self._find_in_queue(
                 state,
                 get_thresholds(queue),
-                pause=pauses.get(queue),
+                pause=pauses.get(queue) or pauses.get(ALL_QUEUES),
                 can_ask_consumers=not listing.report_error,
                 has_broken_schedule=queue in broken_schedules,
             )

@@ -40,6 +40,7 @@ from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
@@ -48,6 +49,7 @@ from postroom.core.runtime.runtime import current
 from postroom.operate.events.audit import AuditEntry
 from postroom.operate.health.check_texts import (
     PAUSED_HEADLINE,
+    RESUME_ALL_REMEDY,
     describe_occupant,
     describe_waiting,
     key_noun,
@@ -55,6 +57,7 @@ from postroom.operate.health.check_texts import (
 )
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge_queue, level_without_worker
+from postroom.operate.pauses import describe_pause
 
 SHARED_BOTTLENECKS: Final = frozenset(
     {Bottleneck.CONNECTIONS, Bottleneck.SQLITE, Bottleneck.FAILURES, Bottleneck.NEW_FAILURES, Bottleneck.SLOWER}
@@ -92,9 +95,11 @@ def explain_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None
     age = None
     if pause is not None:
         age = time.time() - pause.at
-        reason = f'The reason was "{pause.reason}".' if pause.reason else "No reason was given."
-        headline = f"The queue was paused {describe_duration(age)} ago by {pause.who}. {reason}"
-        description = problem.what.replace(PAUSED_HEADLINE, headline)
+        if pause.queue == ALL_QUEUES:
+            description = f"Everything was paused {describe_pause(pause)}"
+            problem = structs.replace(problem, remedy=RESUME_ALL_REMEDY)
+        else:
+            description = problem.what.replace(PAUSED_HEADLINE, f"The queue was paused {describe_pause(pause)}")
         problem = structs.replace(problem, what=description, since=pause.at)
     if not is_old_pause(age, problem.count, state.figures.oldest):
         return problem

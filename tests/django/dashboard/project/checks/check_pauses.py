@@ -1,0 +1,40 @@
+"""Pausing a queue, a flow and all queues in the dashboard."""
+
+from checks.clients import dashboard_site, get_html, root, staff
+from checks.sample_jobs import parcel
+from django.test import Client
+
+from postroom.core.runtime.runtime import broker
+from postroom.operate.events.audit import latest_pauses
+
+__all__ = ["dashboard_site", "parcel", "root", "staff"]
+
+
+def test_a_second_pause_keeps_the_first(root: Client) -> None:
+    broker().declare("orders")
+    root.post("/queues/queue/orders/", {"pause": "", "reason": "the bank is down"})
+    first = latest_pauses(broker(), ["orders"])["orders"]
+    page = root.post("/queues/queue/orders/", {"pause": ""}, follow=True).content.decode()
+    assert "Nothing has changed, because this was already paused" in page
+    assert latest_pauses(broker(), ["orders"])["orders"] == first
+
+
+def test_a_pause_of_a_flow_covers_its_steps(root: Client, parcel: str) -> None:
+    root.post("/queues/queue/offers/", {"pause": ""})
+    assert [broker().is_paused(f"offers{part}") for part in ("", ".steps", ".signals")] == [True, True, False]
+    root.post("/queues/queue/offers/", {"resume": ""})
+    assert not broker().is_paused("offers.steps")
+
+
+def test_a_pause_of_all_queues_shows_on_every_page(root: Client, staff: Client) -> None:
+    broker().declare("orders")
+    broker().pause("orders")
+    assert staff.post("/queues/pause/", {"pause": ""}).status_code == 403
+    page = root.post("/queues/pause/", {"pause": "", "reason": "a <migration>"}, follow=True).content.decode()
+    assert "No job is running." in page
+    for path in ("", "search/", "dead/", "flows/", "schedules/", "consumers/", "audit/", "queue/orders/", "?live"):
+        assert "a &lt;migration&gt;" in staff.get(f"/queues/{path}").content.decode(), path
+    assert 'name="resume"' not in get_html(staff, "/queues/pause/")
+    root.post("/queues/pause/", {"resume": ""})
+    assert "Everything was paused" not in get_html(root, "/queues/")
+    assert broker().figures("orders").paused

@@ -1,0 +1,185 @@
+"""Pauses as an operator uses them, with real workers."""
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import pytest
+
+from postroom.base.wire.reserved_names import ALL_QUEUES
+from postroom.brokers.connect import connect
+from postroom.operate.events.audit import latest_pauses
+from testbed.waiting import TIMEOUT
+from tests.forked import Process
+from tests.project import Project, eventually
+
+pytestmark = pytest.mark.medium
+
+JOBS = """
+import time
+from pathlib import Path
+from postroom import Run, flow, job
+
+def note(name: str, number: int) -> None:
+    with open(name, "a") as file:
+        file.write(f"{number}\\n")
+
+@job("quick-SUFFIX", group="money")
+def quick(number: int) -> None:
+    note("quick", number)
+    time.sleep(0.01)
+
+@job("ordered-SUFFIX", order_by="number")
+def ordered(number: int) -> None:
+    note("ordered", number)
+    time.sleep(0.01)
+
+@job("blocked-SUFFIX")
+def blocked(number: int) -> None:
+    note("blocked", number)
+    while not Path("release").exists():
+        time.sleep(0.02)
+
+def pay(number: int) -> None:
+    note("payouts", number)
+    time.sleep(0.01)
+
+@flow("payouts-SUFFIX", group="money")
+def payouts(run: Run, count: int) -> None:
+    run.each(pay, list(range(count)))
+"""
+COUNT = 300
+
+
+class Bank:
+    """An application whose jobs write a line when they start. Its methods take queues without their suffix."""
+
+    def __init__(self, project: Project) -> None:
+        self.project = project
+        self._suffix = project.invites.partition("-")[2]
+        (project.folder / "bank.py").write_text(JOBS.replace("SUFFIX", self._suffix))
+        project.environment["POSTROOM_APP"] = "bank"
+
+    def queue(self, name: str) -> str:
+        return f"{name}-{self._suffix}"
+
+    def enqueue(self, name: str, count: int) -> None:
+        calls = [{"count": count}] if name == "payouts" else [{"number": number} for number in range(count)]
+        self.project.ok("publish", self.queue(name), stdin="".join(json.dumps(call) + "\n" for call in calls))
+
+    def started(self, name: str) -> list[int]:
+        file = self.project.folder / name
+        return sorted(map(int, file.read_text().split())) if file.exists() else []
+
+    def paused(self) -> set[str]:
+        queues = json.loads(self.project.ok("queues", "--json"))["queues"]
+        names = [queue["queue"] for queue in queues if queue.get("paused") and self._suffix in queue["queue"]]
+        return {name.replace(f"-{self._suffix}", "") for name in names}
+
+    @contextmanager
+    def worker(self) -> Iterator[Process]:
+        process = self.project.start("worker", "--processes", "1", "--threads", "2", "--grace", "1")
+        try:
+            yield process
+        finally:
+            process.terminate()
+            process.communicate(timeout=TIMEOUT)
+
+
+@pytest.fixture
+def bank(project: Project) -> Iterator[Bank]:
+    yield Bank(project)
+    with closing(connect(project.broker)) as broker:  # Other tests use the same RabbitMQ.
+        broker.resume(ALL_QUEUES)
+
+
+@pytest.mark.parametrize("name", ["quick", "ordered", "payouts"])
+def test_nothing_starts_once_a_pause_has_returned(bank: Bank, name: str) -> None:
+    bank.enqueue(name, COUNT)
+    with bank.worker() as worker:
+        eventually(lambda: len(bank.started(name)) > 20, worker)
+        bank.project.ok("pause", bank.queue(name))
+        started = bank.started(name)
+        assert "no job is running" in bank.project.ok("pause", bank.queue(name), "--wait")
+        bank.enqueue("blocked", 1)
+        (bank.project.folder / "release").touch()
+        eventually(lambda: bank.started("blocked") == [0], worker)
+        assert bank.started(name) == started
+        assert len(started) < COUNT
+        bank.project.ok("resume", bank.queue(name))
+        eventually(lambda: len(bank.started(name)) >= COUNT, worker)
+    assert bank.started(name) == list(range(COUNT))
+
+
+def test_a_maintenance_window(bank: Bank) -> None:
+    project = bank.project
+    project.ok("pause", bank.queue("ordered"))
+    bank.enqueue("blocked", 1)
+    with bank.worker() as worker:
+        eventually(lambda: bank.started("blocked") == [0], worker)
+        result = project.command("pause", "--all", "--wait", "--timeout", "1", "--reason", "a migration")
+        assert result.status == 1
+        assert f"running: {bank.queue('blocked')} " in result.out
+        assert "The pause stays in force" in result.err
+        (project.folder / "release").touch()
+        assert "no job is running" in project.ok("pause", "--all", "--wait")
+    bank.enqueue("quick", 1)
+    assert "everything is still paused" in project.ok("resume", bank.queue("quick"))
+    problems = project.command("check", "problems").out.partition("\n")[2]  # The first line is a summary.
+    assert problems.count("Everything was paused") == 1
+    assert "a migration" in problems
+    assert "No worker" not in problems
+    assert project.command("worker", "--until-empty").status == 1
+    assert bank.started("quick") == []
+    assert f"{bank.queue('ordered')} is still paused" in project.ok("resume", "--all")
+    assert bank.paused() == {"ordered"}
+    with bank.worker() as worker:
+        eventually(lambda: bank.started("quick") == [0], worker)
+
+
+def test_a_frozen_worker_is_unknown_and_never_idle(bank: Bank) -> None:
+    (bank.project.folder / "release").touch()
+    bank.enqueue("quick", 1)
+    with bank.worker() as worker:
+        eventually(lambda: bank.started("quick") == [0], worker)
+        os.kill(worker.pid, signal.SIGSTOP)
+        try:
+            result = bank.project.command("pause", "--all", "--wait", "--timeout", "1")
+        finally:
+            os.kill(worker.pid, signal.SIGCONT)
+        assert result.status == 1
+        assert "unknown: a worker of" in result.err
+        assert "no job is running" not in result.out
+        assert "no job is running" in bank.project.ok("pause", "--all", "--wait")
+
+
+def test_a_second_pause_keeps_the_first(project: Project) -> None:
+    project.environment["SUDO_USER"] = "ada"
+    project.ok("pause", project.invites, "--reason", "the bank is down")
+    with closing(connect(project.broker)) as broker:
+        first = latest_pauses(broker, [project.invites])
+        project.environment["SUDO_USER"] = "grace"
+        assert 'by ada. The reason was "the bank is down".' in project.ok("pause", project.invites)
+        assert latest_pauses(broker, [project.invites]) == first
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["before", "meanwhile"])
+def test_resuming_a_group_leaves_a_separate_pause(local: Project, order: int) -> None:
+    bank = Bank(local)
+    for name in [bank.queue("payouts"), "money"][::order]:
+        local.ok("pause", name)
+    assert bank.paused() == {"quick", "payouts", "payouts.steps"}
+    assert f"{bank.queue('payouts')} is still paused" in local.ok("resume", "money")
+    assert bank.paused() == {"payouts", "payouts.steps"}
+    local.ok("resume", bank.queue("payouts"))
+    assert bank.paused() == set()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [[], ["*"], ["q", "--all"], ["--all", "--key", "7"], ["q", "--timeout", "5"], ["q", "--key", "7", "--wait"]],
+)
+def test_contradictory_arguments_are_refused(local: Project, arguments: list[str]) -> None:
+    assert local.command("pause", *arguments).status == 2
