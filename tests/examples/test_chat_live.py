@@ -31,6 +31,10 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 def sign_in(browser: Browser, url: str, email: str, **options: object) -> Page:
     page = browser.new_context(**options).new_page()  # type: ignore[arg-type]
+    return sign_in_on(page, url, email)
+
+
+def sign_in_on(page: Page, url: str, email: str) -> Page:
     page.set_default_timeout(TIMEOUT * 1000)
     page.goto(f"{url}sign-in/")
     page.fill("[name=username]", email)
