@@ -8,8 +8,9 @@ import base64
 import hashlib
 import logging
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
@@ -75,11 +76,9 @@ def acts_once(view: View) -> View:
     """
 
     @wraps(view)
-    def run_view(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
-        if request.POST.get("csrfmiddlewaretoken"):
-            response = _Submission(request).respond(view, arguments)
-        else:
-            response = view(request, **arguments)
+    def run_view(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
+        act = partial(view, request, *args, **kwargs)
+        response = _Submission(request).respond(act) if request.POST.get("csrfmiddlewaretoken") else act()
         notice = request.META.get(_NOTICE)
         if notice and isinstance(response, HttpResponseRedirect):
             value = base64.urlsafe_b64encode(msgspec.json.encode(notice)).decode()
@@ -115,17 +114,17 @@ class _Submission:
         form = f"{request.path}?{request.GET.urlencode()} {request.POST.urlencode()}"
         self._key = hashlib.sha256(form.encode()).hexdigest()
 
-    def respond(self, view: View, arguments: dict[str, Any]) -> HttpResponseBase:
+    def respond(self, act: Callable[[], HttpResponseBase]) -> HttpResponseBase:
         try:
             self._stream = TypedStream(broker(), SUBMISSIONS, SubmissionEntry)
             self._stream.append(SubmissionEntry(self._key, self._id), WRITE_TIMEOUT)
             first_outcome = self._await_first()
         except PostroomError as error:
             log.warning("a form could not be recorded, so it will act again if it is sent again: %s", error)
-            return view(self._request, **arguments)
+            return act()
         response = None
         try:
-            response = self._repeat(first_outcome) if first_outcome else view(self._request, **arguments)
+            response = self._repeat(first_outcome) if first_outcome else act()
             return response
         finally:
             with suppress(PostroomError):

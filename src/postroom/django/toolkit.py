@@ -9,6 +9,7 @@ from postroom.base.system.lazy import lazy_names
 __all__ = [
     "Outage",
     "Value",
+    "acts_once",
     "atomic_for",
     "codes_in",
     "did_you_mean",
@@ -17,7 +18,9 @@ __all__ = [
     "on_primary",
     "payload_checks",
     "postroom_database",
+    "read_notice",
     "safe",
+    "show_notice",
     "signature",
     "visible_to",
     "without_identifiers",
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from postroom.django.permission import may_see_payloads, visible_to
     from postroom.django.routing import atomic_for, on_primary, postroom_database
     from postroom.django.schedules import payload_checks
+    from postroom.django.submissions import acts_once, read_notice, show_notice
     from postroom.errors import did_you_mean
 else:
     __getattr__ = lazy_names(
@@ -47,6 +51,7 @@ else:
             "postroom.django.permission": ("may_see_payloads", "visible_to"),
             "postroom.django.routing": ("atomic_for", "postroom_database", "on_primary"),
             "postroom.django.schedules": ("payload_checks",),
+            "postroom.django.submissions": ("acts_once", "read_notice", "show_notice"),
             "postroom.errors": ("did_you_mean",),
         },
     )

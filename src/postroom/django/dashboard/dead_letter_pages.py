@@ -13,6 +13,7 @@ from postroom.base.formatting import pluralize
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
+from postroom.django.submissions import show_notice
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
 from postroom.operate.events.calls import describe_call
@@ -27,7 +28,7 @@ from postroom.operate.events.time_range import TimeRange
 
 from .event_display import build_letter_context, format_error
 from .monitor import get_monitor
-from .page import format_reason, may_change, may_see_payloads, page, record_action, render_page
+from .page import format_reason, job_url, may_change, may_see_payloads, page, record_action, render_page
 from .search import add_wildcards, search_url
 from .time_filter import get_bounds, with_time_range
 
@@ -37,7 +38,6 @@ MOVE_TIMEOUT: Final = 10.0
 """Seconds that a request waits until dead letters are moved. Web servers kill much longer requests."""
 GONE_MESSAGE: Final = "This dead letter is gone. Somebody has already requeued or dropped it."
 MAX_ERRORS: Final = 200
-MAX_COUNT_DIGITS: Final = 9
 
 
 @page()
@@ -65,7 +65,6 @@ def error_list(request: HttpRequest, time_range: TimeRange) -> HttpResponse:
         "error_count": len(groups),
         "scan_progress": cache.latest_scan.progress if cache.latest_scan else "",
         "scan_error": cache.latest_scan.error if cache.latest_scan else "",
-        "notice": _describe_last_action(request),
     }
     return render_page(request, "dead", "Dead letters", context)
 
@@ -122,7 +121,7 @@ def error_detail(request: HttpRequest, queue: str, error: str, time_range: TimeR
         _replace_payload(request, queue, request.POST["edit"], payload)
     except PostroomError as refusal:
         return _render_group(request, queue, error, time_range, edited_payload=payload, problem=str(refusal))
-    return _redirect_to_list(time_range, requeued="1")
+    return _redirect_to_list(time_range)
 
 
 def _render_group(
@@ -140,12 +139,15 @@ def _render_group(
     groups_by_id = {group.error: group for group in groups if group.queue == queue}
     group = groups_by_id.get(group_id)
     if group is None:
+        if problem:
+            show_notice(request, problem, is_warning=True)
         return _redirect_to_list(time_range)
     letter_id = request.POST.get("edit") or request.GET.get("letter") or group.latest.id
     letter = monitor.broker.dead_letter(queue, letter_id)
     if letter is None:
         monitor.forget(queue)
-        return _redirect_to_list(time_range, gone="1")
+        show_notice(request, GONE_MESSAGE, job_url(queue, letter_id), is_warning=True)
+        return _redirect_to_list(time_range)
     with_payload = may_see_payloads(request.user, queue)
     call = describe_call(queue, group.latest.name, letter.body, with_payload=with_payload)
     rows: list[dict[str, Any]] = []
@@ -176,11 +178,12 @@ def _replace_payload(request: HttpRequest, queue: str, event: str, payload: str)
     letter = broker.dead_letter(queue, event)
     if letter is None:
         raise PostroomError(GONE_MESSAGE)
-    new_id = replace_dead_letter(broker, queue, letter, payload)
+    new_id = replace_dead_letter(broker, queue, letter, payload.strip())
     get_monitor().forget(queue)
     record_action(
         request, "requeue", queue, f"requeued dead letter {safe(event)} of {queue} with another payload, as {new_id}"
     )
+    show_notice(request, "The dead letter was replaced by a new job with your payload.", job_url(queue, new_id))
 
 
 def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range: TimeRange) -> HttpResponse:
@@ -221,16 +224,10 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
     try:
         moved_count = in_background(move_and_record).result(MOVE_TIMEOUT)
     except TimeoutError:
-        return _redirect_to_list(time_range, continues="1")
-    return _redirect_to_list(time_range, **{past_tense: str(moved_count)})
-
-
-def _describe_last_action(request: HttpRequest) -> str:
-    """Returns the message about the preceding POST, which has redirected here."""
-    for past_tense in ("requeued", "dropped"):
-        number = request.GET.get(past_tense, "")
-        if number.isdecimal() and len(number) <= MAX_COUNT_DIGITS:
-            return f"{pluralize(int(number), 'dead letter')} {past_tense}."
-    if "continues" in request.GET:
-        return "The remaining dead letters are still being processed. Reload this page to see how many are left."
-    return GONE_MESSAGE if "gone" in request.GET else ""
+        text = "The remaining dead letters are still being processed. Reload this page to see how many are left."
+        show_notice(request, text)
+    else:
+        ids = request.POST.getlist("shown" if request.POST.get(action) == "all" else "id")
+        url = job_url(queue, ids[0]) if len(ids) == 1 else ""
+        show_notice(request, f"{pluralize(moved_count, 'dead letter')} {past_tense}.", url)
+    return _redirect_to_list(time_range)

@@ -11,6 +11,7 @@ from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.plain_words import in_plain_words
+from postroom.django.submissions import show_notice
 from postroom.errors import BrokerError, PostroomError, PublishUnknown, WrongPayload
 from postroom.operate.events.enqueue import (
     KeptCall,
@@ -23,7 +24,7 @@ from postroom.operate.events.enqueue import (
 from postroom.operate.events.story import EventStory, event_story
 
 from .monitor import get_monitor
-from .page import log, may_enqueue, may_see_payloads, page, record_action, render_page
+from .page import job_url, log, may_enqueue, may_see_payloads, page, record_action, render_page
 from .signatures import ArgumentField, Signature, find_signatures
 
 TIMEOUT: Final = 0.35
@@ -109,6 +110,7 @@ class EnqueueForm:
         self._sees_payloads = may_see_payloads(request.user, self._queue)
         self._is_editable = original is None or self._sees_payloads
         self._fields = signature.build_fields() if self._is_editable else []
+        self._problems: dict[str, str] = {}
         self._kept_arguments = {}
         if original is not None and self._is_editable:
             self._kept_arguments = signature.to_arguments(original.payload)
@@ -120,7 +122,8 @@ class EnqueueForm:
             return _with_status(self.render(str(error)), 503)
         except PostroomError as error:
             return _with_status(self.render(self._describe_refusal(error)), 400)
-        return redirect(reverse("postroom:event", args=[self._queue], query={"id": job_id}))
+        show_notice(self._request, f"The {self._signature.kind} was enqueued.")
+        return redirect(job_url(self._queue, job_id))
 
     def _describe_refusal(self, error: PostroomError) -> str:
         if not self._is_editable:
@@ -155,12 +158,16 @@ class EnqueueForm:
             if self._repeats_task_argument(field, text):
                 repeated_arguments[field.name] = self._kept_arguments[field.name]
             elif text.strip():
-                typed_arguments[field.name] = field.parse(text)
+                try:
+                    typed_arguments[field.name] = field.parse(text)
+                except WrongPayload as error:
+                    self._problems[field.name] = str(error)
             elif field.is_required:
-                raise WrongPayload(field.describe_absence())
-        problem = self._signature.find_problem(typed_arguments)
-        if problem:
-            raise WrongPayload(problem)
+                self._problems[field.name] = field.describe_absence()
+        self._problems |= self._signature.find_problems(typed_arguments)
+        if self._problems:
+            names = [field.name for field in self._fields if field.name in self._problems]
+            raise WrongPayload(f"correct {', '.join(names)}")
         return self._signature.to_payload(repeated_arguments | typed_arguments)
 
     def _repeats_task_argument(self, field: ArgumentField, text: str) -> bool:
@@ -196,9 +203,16 @@ class EnqueueForm:
         heading = f"Run {name} again" if original else f"Enqueue {name}"
         return render_page(self._request, "enqueue", heading, context, self._queue)
 
-    def _build_row(self, field: ArgumentField) -> tuple[ArgumentField, str, str, list[tuple[str, str]]]:
+    def _build_row(self, field: ArgumentField) -> dict[str, Any]:
         text = self._get_text(field)
-        return field, text, self._describe_default(field), field.list_options(text)
+        return {
+            "field": field,
+            "id": f"argument-{field.name}",
+            "text": text,
+            "default": self._describe_default(field),
+            "options": field.list_options(text),
+            "problem": safe(self._problems.get(field.name, "")),
+        }
 
     def _describe_default(self, field: ArgumentField) -> str:
         if field.is_required:

@@ -16,10 +16,11 @@ from postroom.base.policy.report import MAX_PAYLOAD_BYTES
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import time_in_id
+from postroom.django.submissions import show_notice
 from postroom.errors import PostroomError
 from postroom.extend import LogLine
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
-from postroom.operate.events.dead import error_group_id
+from postroom.operate.events.dead import error_group_id, find_replacement
 from postroom.operate.events.follow import HISTORY_DELAY, StoryFollower
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.interventions import stop_running_event
@@ -33,7 +34,7 @@ from .consumers import build_progress_context
 from .enqueue import build_rerun_url
 from .event_display import build_hit_rows, format_error, format_full_payload
 from .monitor import get_monitor
-from .page import may_see_payloads, page, record_action, render_page
+from .page import job_url, may_see_payloads, page, record_action, render_page
 
 TIMEOUT: Final = 0.35
 """Seconds for which the page reads large queues."""
@@ -58,6 +59,7 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         "refresh_interval": REFRESH_INTERVAL,
         "story": story,
         "hit": hit,
+        "replacement": find_replacement(story.attempts),
         "obstacle": describe_closure(story.closure),
         "attempts": _build_attempt_rows(story, with_payload=with_payload),
         "children": [],
@@ -86,7 +88,6 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         context["has_ended"] = story.outcome is not None or hit.state == "finished"
         # The last attempt reaches the history a little after the event's end.
         context["needs_updates"] = story.outcome is None or time.time() < (hit.at or 0.0) + HISTORY_DELAY
-        context["is_stopping"] = hit.state == "running" and "stopped" in request.GET
         context["state"] = hit_phase(hit)
         context["actions"] = _build_action_links(queue, story.id, hit)
         if hit.error:
@@ -109,15 +110,16 @@ def _stop(request: HttpRequest, queue: str) -> HttpResponse:
     require_queue(monitor.broker, queue)
     event_id = request.POST.get("stop", "")
     stop_event(request, queue, event_id)
+    show_notice(request, "The worker was told to stop this job.")
     monitor.forget(queue)
-    return redirect(reverse("postroom:event", args=[queue], query={"id": event_id, "stopped": "1"}))
+    return redirect(job_url(queue, event_id))
 
 
 def stop_event(request: HttpRequest, queue: str, event_id: str) -> None:
     """Stops a running event, and writes that to the audit log. Raises PostroomError if it cannot be stopped."""
     if not may_be_event(queue, event_id) or not stop_running_event(get_monitor().broker, queue, event_id):
         raise PostroomError(f"{event_id} cannot be stopped, because it has already ended or is running in a batch")
-    record_action(request, "stop", queue, f"stopped {safe(event_id)} of {queue}")
+    record_action(request, "stop", queue, f"stopped {safe(event_id)} of {queue}", job_id=event_id)
 
 
 def _build_action_links(queue: str, event_id: str, hit: SearchHit) -> list[tuple[str, str]]:

@@ -13,7 +13,8 @@ from postroom.base.policy.error_groups import extract_exception, failed_step, pr
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.states import CancelOutcome
-from postroom.errors import BrokerError, PostroomError
+from postroom.django.submissions import show_notice
+from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow, notify_flow
 from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS
@@ -87,6 +88,8 @@ def flow_detail(request: HttpRequest, queue: str) -> HttpResponse:
         was_applied = _apply_action(broker, queue, flow_id, action, request.POST)
     except BadBody as error:
         return _render_flow(request, broker, queue, problem=f"this is not JSON: {error}")
+    except WrongPayload as error:
+        return _render_flow(request, broker, queue, problem=str(error))
     if not was_applied:
         raise PostroomError(f"Nothing was done, because flow {flow_id} has changed. Reload its page.")
     get_monitor().forget(queue)
@@ -94,7 +97,8 @@ def flow_detail(request: HttpRequest, queue: str) -> HttpResponse:
     if action == "rewind":
         description += f" to step {safe(request.POST.get('step', ''))}"
     record_action(request, action, queue, description)
-    return redirect(reverse("postroom:flow", args=[queue], query={"id": flow_id, "done": action}))
+    show_notice(request, ACTIONS[action].notice)
+    return redirect(reverse("postroom:flow", args=[queue], query={"id": flow_id}))
 
 
 def _apply_action(broker: Broker, queue: str, flow_id: str, action: str, form: QueryDict) -> bool:
@@ -106,7 +110,7 @@ def _apply_action(broker: Broker, queue: str, flow_id: str, action: str, form: Q
         case "retry":
             return retry_delayed_event(broker, queue, flow_id)
         case "notify":
-            value = parse(form.get("value", "").encode() or b"null")
+            value = parse(form.get("value", "").strip().encode() or b"null")
             notify_flow(queue, flow_id, form.get("notification", ""), value)
             return True
         case "stop":
@@ -126,12 +130,10 @@ def _apply_action(broker: Broker, queue: str, flow_id: str, action: str, form: Q
 def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str = "") -> HttpResponse:
     """Renders the page. ``problem`` says why the value of a posted notification was refused."""
     id_prefix = request.GET.get("id", "").strip()
-    last_action = ACTIONS.get(request.GET.get("done", ""))
     context = {
         "problem": problem,
         "value": request.POST.get("value", ""),
         "chosen_notification": request.POST.get("notification", ""),
-        "notice": last_action.notice if last_action else "",
         "lookup_error": NOT_FOUND_MESSAGE,
         "error_group": "",
         "rerun_url": "",

@@ -1,12 +1,14 @@
 """The limits on a queue's page, and the forms that change them. A key is a part of payloads, so only those who may
 see payloads can see or change one."""
 
+import time
+from collections import defaultdict
 from typing import Any, Final
 
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest
 
-from postroom.base.policy.controls import Setting
+from postroom.base.policy.controls import Setting, new_controls
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
 from postroom.extend import Broker
@@ -43,6 +45,7 @@ def build_limits_context(request: HttpRequest, broker: Broker, queue: str) -> di
         total_cells = _format_cells(queue_limits.declared_total, queue_limits.changed_total)
     if queue_limits.declared_per_key:
         per_key_cells = _format_cells(queue_limits.declared_per_key, LimitValues())
+    problems = _find_problems(request, broker, queue)
     return {
         "total": total_cells,
         "per_key": per_key_cells,
@@ -51,6 +54,8 @@ def build_limits_context(request: HttpRequest, broker: Broker, queue: str) -> di
         "has_closed_keys": any(key.paused_at or key.held_for for key in queue_limits.keys),
         "has_more_keys": queue_limits.has_more_keys,
         "has_unused": queue_limits.has_unused,
+        "problems": defaultdict(str, problems),
+        "has_problems": bool(problems),
     }
 
 
@@ -65,7 +70,7 @@ def change_limits(request: HttpRequest, broker: Broker, queue: str) -> None:
         raise PermissionDenied
     key = None
     if "key" in form:
-        key = limits.find_key(store, queue, form.get("key", ""))
+        key = limits.find_key(store, queue, form.get("key", "").strip())
     elif "listed_key" in form:
         try:
             key = bytes.fromhex(form.get("listed_key", "")).decode()
@@ -75,10 +80,32 @@ def change_limits(request: HttpRequest, broker: Broker, queue: str) -> None:
     if action == "remove_unused":
         changes = [limits.remove_unused(store, queue)]
     else:
-        values = limits.parse_values({name: form.get(name, "").strip() or None for name in form})
-        changes = limits.change_limits(store, queue, key, values | _ACTIONS.get(action, {}))
+        changes = limits.change_limits(store, queue, key, _read_values(request) | _ACTIONS.get(action, {}))
     for change in changes:
         record_action(request, change.action, queue, change.what, key=key or "")
+
+
+def _read_values(request: HttpRequest) -> dict[Setting, object]:
+    return limits.parse_values({name: request.POST.get(name, "").strip().lower() or None for name in request.POST})
+
+
+def _find_problems(request: HttpRequest, broker: Broker, queue: str) -> dict[str, str]:
+    """Returns what is wrong with each field of a posted form, by its name."""
+    store = limits.require_controls(broker, queue)
+    key = None
+    problems = {}
+    if "key" in request.POST:
+        key = request.POST.get("key", "").strip()
+        try:
+            limits.find_key(store, queue, key)
+        except PostroomError as error:
+            problems["key"] = safe(str(error))
+    for setting, value in _read_values(request).items():
+        try:
+            new_controls(queue, limits.find_rules(store, queue), key, {setting: value}, time.time())
+        except PostroomError as error:
+            problems[setting.value] = safe(str(error))
+    return problems
 
 
 def _format_cells(declared_values: LimitValues | None, changed_values: LimitValues) -> dict[str, Any]:

@@ -4,12 +4,12 @@ from typing import Any, Final
 
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from django.urls import reverse
 
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import BEAT_PREFIX
+from postroom.django.submissions import show_notice
 from postroom.extend import Broker, PlannedSchedule
 from postroom.operate.health.problems.consequences import UNSERVED_STATES
 from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
@@ -23,7 +23,7 @@ from postroom.operate.health.schedule_list import (
 
 from .event_display import format_error
 from .monitor import Snapshot, get_monitor
-from .page import format_reason, may_change, may_see_payloads, page, record_action, render_page
+from .page import format_reason, job_url, may_change, may_see_payloads, page, record_action, render_page
 from .problem_rows import build_problems_context
 
 MAX_SCHEDULES: Final = 200
@@ -51,7 +51,8 @@ def run_now(request: HttpRequest, queue: str) -> HttpResponse:
         raise Http404(f"queue {queue!r} has no such schedule")
     event = run_schedule_now(name or queue, stored_only=name is not None)
     record_action(request, "run", queue, f"run the schedule {safe(name or queue)}, as {event}")
-    return redirect(reverse("postroom:schedules", query={"ran": event, "queue": queue}))
+    show_notice(request, "An extra job was enqueued.", job_url(queue, event))
+    return redirect("postroom:schedules")
 
 
 def _render_list(request: HttpRequest) -> HttpResponse:
@@ -60,8 +61,6 @@ def _render_list(request: HttpRequest) -> HttpResponse:
     snapshot = get_monitor().snapshot.get()
     search_text = request.GET.get("find", "").strip()
     plans, total = search_schedules(broker, search_text, MAX_SCHEDULES)
-    extra_job_queue = request.GET.get("queue", "")
-    known_queues = {plan.queue for plan in plans} | {state.queue for state in snapshot.listing.queues}
     scheduled_queues = {plan.queue for plan in plans if plan.next is not None}
     problems = [problem for problem in snapshot.problems if _affects_schedules(problem, scheduled_queues)]
     rows = [_build_row(plan, broker, request.user, snapshot) for plan in plans]
@@ -73,8 +72,6 @@ def _render_list(request: HttpRequest) -> HttpResponse:
         "verdict": "Schedules that need attention",
         **build_problems_context(problems, snapshot, request.user),
         "schedules": rows,
-        "extra_job_id": request.GET.get("ran", ""),
-        "extra_job_queue": extra_job_queue if extra_job_queue in known_queues else "",
     }
     return render_page(request, "schedules", "Schedules", context)
 

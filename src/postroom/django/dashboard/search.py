@@ -8,7 +8,6 @@ from urllib.parse import urlencode
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
-from postroom.base.formatting import pluralize
 from postroom.base.text.printable import safe
 from postroom.extend import current, owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
@@ -40,7 +39,6 @@ MAX_HITS: Final = 100
 """How many hits are listed if one state is selected."""
 MAX_HITS_PER_STATE: Final = 20
 """How many hits of each state are listed otherwise."""
-MAX_COUNT_DIGITS: Final = 9
 MAX_TEXT_LENGTH: Final = 500
 PARAMETERS: Final = ("q", "queue", "state", "name", "outcome", "release", "id")
 MAX_SUGGESTIONS: Final = 200
@@ -169,7 +167,6 @@ def _render_results(
         "long_search_url": long_search_url,
         "next_page_url": next_page_url,
         "actions": _build_action_links(filters, rows),
-        "notice": _describe_last_action(request),
     }
     return render_page(request, "search", "Search", context)
 
@@ -253,21 +250,3 @@ def _format_hit_count(result: SearchResult, state: str = "") -> str:
     if not count:
         return ""
     return f"{count:,}+" if has_more else f"{count:,}"
-
-
-def _describe_last_action(request: HttpRequest) -> str:
-    """Returns the message about the action that has redirected here."""
-    action = SEARCH_ACTIONS.get(request.GET.get("did", ""))
-    changed_text = request.GET.get("changed", "")[:MAX_COUNT_DIGITS]
-    selected_text = request.GET.get("of", "")[:MAX_COUNT_DIGITS]
-    if action is None or not selected_text.isdecimal():
-        return ""
-    selected_count = int(selected_text)
-    if not changed_text.isdecimal():
-        jobs = pluralize(selected_count, "job")
-        return f"{jobs} are being {action.done}. Reload this page to see how many are left."
-    changed_count = int(changed_text)
-    message = f"{pluralize(changed_count, 'job')} {action.done}."
-    if changed_count < selected_count:
-        message += f" {selected_count - changed_count:,} had already started or changed."
-    return message

@@ -10,9 +10,12 @@ from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
+from msgspec import structs
 
 from postroom.base.formatting import pluralize
 from postroom.base.system.threads import in_background
+from postroom.base.wire.states import EventState
+from postroom.django.submissions import show_notice
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select_events
@@ -24,12 +27,14 @@ from postroom.operate.queue_names import known_queues, require_queue
 
 from .event_display import build_hit_rows
 from .monitor import get_monitor
-from .page import may_change, page, record_action, render_page
+from .page import job_url, may_change, page, record_action, render_page
 from .search import LONG_TIMEOUT, MAX_HITS_PER_STATE, build_query, get_filters, search_url
 from .time_filter import with_time_range
 
 MAX_SELECTED: Final = 25_000
 """How many events an action takes. Their fingerprints must fit into a form."""
+RUN_NOW: Final = structs.replace(SEARCH_ACTIONS["retry"], done="set to run now", effect="Waiting jobs run at once.")
+"""The words for a retry that concerns no dead letter."""
 
 
 @page("POST")
@@ -56,10 +61,14 @@ def _preview(request: HttpRequest, name: str, filters: dict[str, str], time_rang
     if not changeable_queues:
         raise PermissionDenied
     picked_marks = set(request.POST.getlist("pick"))
+    states = set()
 
     def is_selected(hit: SearchHit) -> bool:
         is_picked = request.method != "POST" or hit.mark.hex() in picked_marks
-        return is_picked and hit.queue in changeable_queues
+        if not is_picked or hit.queue not in changeable_queues:
+            return False
+        states.add(hit.state)
+        return True
 
     row_limit = len(picked_marks) or MAX_HITS_PER_STATE
     selection = select_events(broker, name, query, row_limit, LONG_TIMEOUT, MAX_SELECTED, is_selected)
@@ -67,10 +76,15 @@ def _preview(request: HttpRequest, name: str, filters: dict[str, str], time_rang
     for queue, marks in selection.marks.items():
         if marks:
             counts_by_queue[owning_queue(queue)] += len(marks)
+    runs_now = name == "retry" and states == {EventState.DELAYED}
+    jobs = pluralize(selection.total, "job")
+    command = f"Run {jobs} now" if runs_now else f"{name.capitalize()} {jobs}"
     context = {
+        "runs_now": runs_now,
+        "command": command,
         "section": "search",
         "verb": name.capitalize(),
-        "action": SEARCH_ACTIONS[name],
+        "action": RUN_NOW if runs_now else SEARCH_ACTIONS[name],
         "total": selection.total,
         "queues": sorted(counts_by_queue.items()),
         "marks": " ".join(f"{queue}:{_encode_marks(marks)}" for queue, marks in selection.marks.items()),
@@ -80,7 +94,7 @@ def _preview(request: HttpRequest, name: str, filters: dict[str, str], time_rang
         "query_string": urlencode(filters),
         "back": search_url(**filters),
     }
-    return render_page(request, "action", f"{name.capitalize()} {pluralize(selection.total, 'job')}?", context)
+    return render_page(request, "action", f"{command}?", context)
 
 
 def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range: TimeRange) -> HttpResponse:
@@ -88,6 +102,7 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
     ``LONG_TIMEOUT`` it redirects anyway, and the work continues in the background."""
     monitor = get_monitor()
     past_tense = SEARCH_ACTIONS[name].done
+    outcome = RUN_NOW.done if "runs_now" in request.POST else past_tense
     marks_by_queue = {}
     for entry in request.POST.get("marks", "").split():
         queue, _, encoded_marks = entry.rpartition(":")
@@ -113,12 +128,18 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
             total += changed_count
         return total
 
-    try:
-        changed_count = str(in_background(apply).result(LONG_TIMEOUT))
-    except TimeoutError:
-        changed_count = "more"
     selected_count = sum(len(marks) for marks in marks_by_queue.values())
-    return redirect(search_url(**filters, did=name, changed=changed_count, of=str(selected_count)))
+    try:
+        changed_count = in_background(apply).result(LONG_TIMEOUT)
+    except TimeoutError:
+        text = f"{pluralize(selected_count, 'job')} are being {outcome}. Reload this page to see how many are left."
+    else:
+        text = f"{pluralize(changed_count, 'job')} {outcome}."
+        if changed_count < selected_count:
+            text += f" {selected_count - changed_count:,} had already started or changed."
+    only_queue = next((queue for queue, marks in marks_by_queue.items() if marks), "")
+    show_notice(request, text, job_url(only_queue, request.POST.get("job", "")) if selected_count == 1 else "")
+    return redirect(search_url(**filters))
 
 
 def _encode_marks(marks: set[bytes]) -> str:

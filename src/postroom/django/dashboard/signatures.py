@@ -3,6 +3,7 @@
 import inspect
 import re
 from contextlib import suppress
+from datetime import datetime, time
 from enum import Enum, Flag
 from types import NoneType
 from typing import Any, Final, Literal, get_args, get_origin
@@ -11,15 +12,19 @@ import msgspec
 
 from postroom.base.system.annotations import signature, type_hint, union_members
 from postroom.base.text.printable import json_escaped
-from postroom.base.wire.codec import BadBody, parse_exactly
+from postroom.base.wire.codec import BadBody, Codec, parse_exactly, to_json
 from postroom.base.wire.plain_arguments import find_wrong_argument
+from postroom.base.wire.plain_words import in_plain_words
+from postroom.base.wire.pydantic_types import arguments_type
 from postroom.base.wire.secret import is_secret_type
+from postroom.core.publish.messages import content_of_json
 from postroom.django.task_finders import task_finders
 from postroom.errors import WrongPayload
 from postroom.extend import PublishOptions, find_route
 from postroom.extensions.calls.arguments import SingleArgument
 from postroom.extensions.calls.definition import JobDefinition
 from postroom.operate.events.enqueue import declared_jobs
+from postroom.operate.events.time_range import InvalidTimeRange, parse_time
 
 _CONTAINERS: Final[dict[int, type]] = {inspect.Parameter.VAR_POSITIONAL: list, inspect.Parameter.VAR_KEYWORD: dict}
 
@@ -29,8 +34,8 @@ _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 
 
 class ArgumentField:
-    """The field for one parameter. People choose a boolean, an enum or a ``Literal``. They type a text as it is, and
-    any other value as JSON."""
+    """The field for one parameter. People choose a boolean, an enum or a ``Literal``. They type a text or a time
+    without quotes, and any other value as JSON. Surrounding spaces count only within quotes, and in a secret."""
 
     def __init__(self, function: Any, parameter: inspect.Parameter) -> None:
         self.parameter = parameter
@@ -45,11 +50,13 @@ class ArgumentField:
         if annotation is Any and isinstance(parameter.default, bool):
             annotation = bool
         members = union_members(annotation)
-        self.is_boolean = [member for member in members if member is not NoneType] == [bool]
+        self._types = [member for member in members if member is not NoneType]
+        self.is_boolean = self._types == [bool]
+        self.is_datetime = self._types == [datetime]
         self._choices = _find_choices(members)
         self.is_secret = any(map(is_secret_type, members))
         self._takes_none = NoneType in members or parameter.default is None
-        self._takes_only_text = all(_is_text(member) for member in members if member is not NoneType)
+        self._takes_only_text = all(map(_is_text, self._types))
 
     def parse(self, text: str) -> Any:
         """Returns the JSON data for what was typed. Raises WrongPayload."""
@@ -60,17 +67,31 @@ class ArgumentField:
             return _BOOLEANS[text.strip().lower()]
         if self.is_secret and self._takes_only_text:
             return text
+        text = text.strip()
         try:
             value = parse_exactly(text.encode())
         except BadBody:
-            if not self._takes_only_text and text.lstrip().startswith(("[", "{", '"')):
+            if not self._takes_only_text and text.startswith(("[", "{", '"')):
                 raise WrongPayload(f"the argument {self.name} is not JSON: check its quotes and brackets") from None
-            value = text  # This may be a date, a UUID or the value of an enum.
+            value = self._complete_time(text)  # This may also be a UUID or the value of an enum.
         if self._container is not None and not isinstance(value, self._container):
             raise WrongPayload(f"the argument {self.name} must be a {self.type_name}, written as JSON")
         if self._takes_only_text and not isinstance(value, str):
             return text
         return value
+
+    def _complete_time(self, text: str) -> str:
+        """Returns a time in the one form that decoders take, and any other text as it is. Raises WrongPayload."""
+        try:
+            if self.is_datetime:
+                return str(msgspec.to_builtins(parse_time(f"the argument {self.name}", text)))
+            if self._types == [time] and ":" in text:
+                return str(msgspec.to_builtins(time.fromisoformat(text.zfill(len("09:00")))))
+        except InvalidTimeRange as error:
+            raise WrongPayload(str(error)) from None
+        except (ValueError, OverflowError, OSError):
+            pass  # The decoder says what it expects.
+        return text
 
     def format(self, value: Any) -> str:
         """Returns the text for which ``parse`` returns this JSON data."""
@@ -158,9 +179,20 @@ class JobSignature:
     def build_fields(self) -> list[ArgumentField]:
         return [ArgumentField(self._definition.function, parameter) for parameter in self._definition.parameters]
 
-    def find_problem(self, arguments: dict[str, Any]) -> str:
-        """Returns why these values are wrong, if the check of the payload would not notice it."""
-        return ""
+    def find_problems(self, arguments: dict[str, Any]) -> dict[str, str]:
+        """Returns why each wrong value is wrong, by the name of its field."""
+        with suppress(WrongPayload):
+            content_of_json(self.route, self.to_payload(arguments))
+            return {}
+        # The payload's decoder stops at the first wrong value.
+        problems = {}
+        for name in arguments.keys() - {self._find_keywords_name()}:
+            annotation = type_hint(self._definition.function, name, include_extras=True)
+            try:
+                Codec(arguments_type(name, {name: annotation})).decode(to_json({name: arguments[name]}))
+            except BadBody as error:
+                problems[name] = in_plain_words(str(error))
+        return problems
 
     def to_payload(self, arguments: dict[str, Any]) -> Any:
         """Returns the JSON data for the values of the fields. Raises WrongPayload."""
@@ -206,8 +238,9 @@ class TaskSignature:
     def build_fields(self) -> list[ArgumentField]:
         return [ArgumentField(self._task.func, parameter) for parameter in self._signature.parameters.values()]
 
-    def find_problem(self, arguments: dict[str, Any]) -> str:
-        return find_wrong_argument(self._task.func, arguments)
+    def find_problems(self, arguments: dict[str, Any]) -> dict[str, str]:
+        problems = {name: find_wrong_argument(self._task.func, {name: value}) for name, value in arguments.items()}
+        return {name: problem for name, problem in problems.items() if problem}
 
     def to_payload(self, arguments: dict[str, Any]) -> Any:
         call = self._signature.bind_partial()

@@ -24,13 +24,25 @@ def with_time_range(view: View) -> View:
             time_range = parse_time_range(bounds["since"] or None, bounds["until"] or None)
         except InvalidTimeRange as error:
             other_parameters = [(name, text) for name, text in request.GET.items() if name not in BOUNDS]
-            context = {"error": str(error), "bounds": bounds, "other_parameters": other_parameters}
+            problems = dict.fromkeys(BOUNDS, "") | (_find_problems(bounds) or {"until": str(error)})
+            context = {"problems": problems, "bounds": bounds, "other_parameters": other_parameters}
             response = render_page(request, "invalid_time", "Check the time", context)
             response.status_code = 400
             return response
         return view(request, time_range=time_range, **arguments)
 
     return run_view
+
+
+def _find_problems(bounds: dict[str, str]) -> dict[str, str]:
+    """Returns why each bound that is invalid by itself is so."""
+    problems = {}
+    for name, text in bounds.items():
+        try:
+            parse_time_range(**{name: text or None})
+        except InvalidTimeRange as error:
+            problems[name] = str(error)
+    return problems
 
 
 def get_bounds(request: HttpRequest) -> dict[str, str]:

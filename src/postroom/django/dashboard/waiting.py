@@ -5,11 +5,11 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from django.urls import reverse
 
 from postroom.base.formatting import pluralize
 from postroom.base.text.printable import safe
 from postroom.base.wire.states import CancelOutcome
+from postroom.django.submissions import show_notice
 from postroom.extend import Broker
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
@@ -19,7 +19,7 @@ from postroom.operate.queue_names import require_queue
 
 from .event_display import build_hit_rows
 from .monitor import get_monitor
-from .page import may_see_payloads, page, record_action, render_page
+from .page import job_url, may_see_payloads, page, record_action, render_page
 from .search import TIMEOUT, add_wildcards
 
 MAX_EVENTS: Final = 50
@@ -57,7 +57,6 @@ def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpRespon
         "may_retry": any(hit.failed for hit in delayed_hits if hit.queue == queue),
         "limit": MAX_EVENTS,
         "gaps": result.unusual_gaps,
-        "was_too_late": "too_late" in request.GET,
     }
     return render_page(request, "waiting", "Waiting jobs", context, queue)
 
@@ -65,6 +64,7 @@ def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpRespon
 def _retry_all(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
     count = retry_failed_events(broker, queue)
     record_action(request, "retry", queue, f"made {pluralize(count, 'job')} of {queue} due")
+    show_notice(request, f"{pluralize(count, 'job')} will run now.")
     return redirect("postroom:waiting", queue)
 
 
@@ -72,12 +72,18 @@ def _retry_one(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse
     event_id = request.POST.get("retry", "")
     if retry_delayed_event(broker, queue, event_id):
         record_action(request, "retry", queue, f"made {safe(event_id)} of {queue} due")
+        show_notice(request, "The job will run now.", job_url(queue, event_id))
+    else:
+        show_notice(request, "The job was no longer waiting.", job_url(queue, event_id), is_warning=True)
     return redirect("postroom:waiting", queue)
 
 
 def _cancel(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
     event_id = request.POST.get("cancel", "")
     if cancel_waiting_event(broker, queue, event_id) is CancelOutcome.TOO_LATE:
-        return redirect(reverse("postroom:waiting", args=[queue], query={"too_late": "1"}))
-    record_action(request, "cancel", queue, f"cancelled {safe(event_id)} of {queue}")
+        text = "It was too late to cancel the job, because it was no longer waiting."
+        show_notice(request, text, job_url(queue, event_id), is_warning=True)
+    else:
+        record_action(request, "cancel", queue, f"cancelled {safe(event_id)} of {queue}")
+        show_notice(request, "The job was cancelled.", job_url(queue, event_id))
     return redirect("postroom:waiting", queue)

@@ -6,9 +6,12 @@ from django import forms
 from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
+from django.utils.decorators import method_decorator
 
+from postroom.base.formatting import pluralize
 from postroom.django.apps import import_handlers
 from postroom.django.routing import on_primary
+from postroom.django.submissions import acts_once, read_notice, show_notice
 from postroom.errors import PostroomError
 from postroom.extend import current
 
@@ -24,12 +27,20 @@ def queues() -> list[tuple[str, str]]:
 
 
 @admin.register(Schedule)
+@method_decorator(acts_once, name="changelist_view")
+@method_decorator(acts_once, name="changeform_view")
 class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin takes no type at run time
     list_display = ("name", "queue", "every", "timezone", "enabled", "latest", "next", "problem")
     list_filter = ("enabled", "queue")
     search_fields = ("name", "queue")
     readonly_fields = ("version", "latest", "next", "problem", "warning")
     actions = ("pause", "resume", "publish_now")
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
+        """Shows the notice of an action. Unlike a message, it also reaches a user who has sent the form twice."""
+        if request.method == "GET" and (notice := read_notice(request)):
+            self.message_user(request, notice.text, messages.SUCCESS)
+        return super().changelist_view(request, extra_context)
 
     def get_queryset(self, request: HttpRequest) -> "QuerySet[Schedule]":
         """Avoids replicas, because saving a stale schedule would undo its latest change."""
@@ -53,21 +64,27 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
     @admin.action(description="Pause", permissions=["change"])
     def pause(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
         """Disables the schedules. Events that fall due during the pause are skipped."""
-        schedules.update(enabled=False)
+        paused_count = schedules.update(enabled=False)
+        show_notice(request, f"{pluralize(paused_count, 'schedule')} paused.")
 
     @admin.action(description="Resume", permissions=["change"])
     def resume(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
+        resumed_count = 0
         for schedule in schedules:
             schedule.enabled = True
             with self._reporting(request, schedule):
                 schedule.save(update_fields=["enabled"])
+                resumed_count += 1
+                show_notice(request, f"{pluralize(resumed_count, 'schedule')} resumed.")
 
     @admin.action(description="Enqueue a job now", permissions=["change"])
     def publish_now(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
+        reports = []
         for schedule in schedules:
             with self._reporting(request, schedule):
-                schedule.publish()
-                self.message_user(request, f"{schedule}: enqueued in {schedule.target()}", messages.SUCCESS)
+                job_id = schedule.publish()
+                reports.append(f"{schedule}: enqueued in {schedule.target()} as {job_id}.")
+                show_notice(request, " ".join(reports))
 
     @contextmanager
     def _reporting(self, request: HttpRequest, schedule: Schedule) -> Iterator[None]:

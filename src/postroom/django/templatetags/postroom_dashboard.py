@@ -23,6 +23,12 @@ register.filter("span", formatting.format_duration)
 register.filter("word", word)
 
 
+@register.simple_tag
+def time_zone() -> str:
+    """Returns the present name of the zone in which the pages show times, and read those that people type."""
+    return time.strftime("%Z")
+
+
 @register.filter
 def call(displayed_call: "DisplayedCall") -> str:
     """Writes a job's name in bold, and its arguments if they may be shown."""

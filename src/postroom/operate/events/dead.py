@@ -23,6 +23,7 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.hidden_arguments import without_hidden_arguments
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import Outcome
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import MissingQueue
@@ -44,6 +45,8 @@ from .time_range import ALL_TIME, TimeRange
 LetterChooser = Callable[[Message], bool]
 Progress = Callable[[int], None]
 
+REPLACED_BY: Final = "it was replaced by the edited job "
+"""Precedes the new id in the last attempt of a dead letter that was edited and requeued."""
 MAX_COPIES: Final = 5
 """How many letters with the same id are shown."""
 MAX_LISTED: Final = 100
@@ -330,7 +333,20 @@ def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: st
     options = PublishOptions(priority=h.priority(letter.headers), name=name, headers=user_headers, outbox=False)
     event_id = publish_json(registry.find_route_of_event(queue, letter.headers), data, options, letter.headers)
     drop_dead_letters(broker, [queue], with_id(letter.id))
+    attempt = _describe_change(queue, letter, "dropped")
+    attempt.final = Outcome.CANCELLED
+    attempt.error = REPLACED_BY + event_id
+    with suppress(PostroomError):  # The letter is replaced anyway, and the audit log says so too.
+        store_of(broker).add([attempt])
     return event_id
+
+
+def find_replacement(attempts: Sequence[RecordedAttempt]) -> str:
+    """Returns the id that ``replace_dead_letter`` has given to the event with these attempts, oldest first, or an
+    empty string."""
+    if not attempts or attempts[-1].final != Outcome.CANCELLED or not attempts[-1].error.startswith(REPLACED_BY):
+        return ""
+    return attempts[-1].error.removeprefix(REPLACED_BY)
 
 
 def requeue_dead_letters(
@@ -399,7 +415,7 @@ def _sweep_queue(
     def decide_and_record(message: Message) -> SweepAction:
         action = decide(message)
         if action is SweepAction.REQUEUE and len(requeues) < MAX_REPORTED:
-            requeues.append(_describe_requeue(queue, message))
+            requeues.append(_describe_change(queue, message, "retried"))
         if action is SweepAction.DROP and may_have_flows:
             dropped_ids.append(message.id)
             if h.STEP in message.headers:
@@ -422,9 +438,9 @@ def _sweep_queue(
     return counts
 
 
-def _describe_requeue(queue: str, message: Message) -> RecordedAttempt:
+def _describe_change(queue: str, message: Message, outcome: str) -> RecordedAttempt:
     """Returns the record by which the history knows at once that the event is no longer dead."""
-    attempt = RecordedAttempt(queue, message.id, time.time(), None, "retried", published=message.published)
+    attempt = RecordedAttempt(queue, message.id, time.time(), None, outcome, published=message.published)
     attempt.attempt = max(1, h.number(message.headers, h.ATTEMPTS))
     attempt.name = h.name_of(message.headers)
     attempt.parent_queue, attempt.parent_id = h.parent_of(message.headers)

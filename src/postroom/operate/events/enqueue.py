@@ -22,6 +22,7 @@ from postroom.errors import PostroomError
 from postroom.extensions.calls.arguments import Arguments
 from postroom.extensions.calls.definition import JobDefinition
 
+from .dead import find_replacement
 from .story import EventStory
 
 
@@ -55,6 +56,8 @@ def rerun_obstacle(story: EventStory) -> str:
         return "nothing is known about it. Check its id and its queue"
     if story.now.state == EventState.DEAD:
         return "it is a dead letter. Requeue it instead"
+    if replacement := find_replacement(story.attempts):
+        return f"it was replaced by the job {replacement}. Run that one again instead"
     if story.outcome is None:
         return "it has not finished"
     if f'"{MASK}"'.encode() in encryption.masked_json(story.body or b""):

@@ -86,7 +86,7 @@ def _parse_bound(name: str, text: str, now: float) -> float:
             parts = _AGE_PART.findall(text.lower())
             timestamp = now - sum(float(number) * _AGE_UNIT_SECONDS[unit[0]] for number, unit in parts)
         else:
-            timestamp = _parse_date(subject, _to_iso(text.upper()))
+            timestamp = parse_time(subject, text).timestamp()
         return _local_datetime(timestamp).timestamp()  # This refuses a time beyond the calendar.
     except (ValueError, OverflowError, OSError):
         raise InvalidTimeRange(f"{subject} is not a valid time: {_ADVICE}") from None
@@ -103,9 +103,10 @@ def _to_iso(text: str) -> str:
     return _LEADING_DATE.sub(lambda start: _LONE_DIGIT.sub(r"0\g<0>", start[0]), text)
 
 
-def _parse_date(subject: str, text: str) -> float:
-    """Parses ISO 8601, which may be followed by ``UTC`` or the local zone's name. Raises ValueError if the text has
-    another form, and InvalidTimeRange if it is not clear which time it means."""
+def parse_time(subject: str, text: str) -> datetime:
+    """Parses ISO 8601, which may be followed by ``UTC`` or the local zone's name. Without either, it is local. Raises
+    ValueError if the text has another form, and InvalidTimeRange if it is not clear which time it means."""
+    text = _to_iso(" ".join(text.upper().split()))
     parts = _DATE.fullmatch(text)
     if parts is None:
         raise ValueError(text)
@@ -117,10 +118,10 @@ def _parse_date(subject: str, text: str) -> float:
         readings = [moment.replace(tzinfo=UTC)]
     else:  # These differ in an hour that a change of the clocks repeats or skips.
         readings = [_local_datetime(moment.replace(fold=fold).timestamp()) for fold in (0, 1)]
-    timestamps = {reading.timestamp() for reading in readings if zone in (None, reading.tzname())}
-    if len(timestamps) == 1:
-        return timestamps.pop()
-    if not timestamps:
+    candidates = {reading for reading in readings if zone in (None, reading.tzname())}
+    if len(candidates) == 1:
+        return candidates.pop()
+    if not candidates:
         problem = "is not in the local time zone"
     elif readings[0].replace(tzinfo=None) == moment:
         problem = "is ambiguous, because the clocks change then"

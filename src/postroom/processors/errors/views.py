@@ -11,10 +11,11 @@ from django.core.paginator import Paginator
 from django.db.models import Max, QuerySet
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect, render
+from django.template.defaultfilters import pluralize
 from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods
 
-from postroom.django.toolkit import may_see_payloads, on_primary, visible_to
+from postroom.django.toolkit import acts_once, may_see_payloads, on_primary, read_notice, show_notice, visible_to
 from postroom.processors.pages import local
 
 from .models import ErrorKind, ErrorSample
@@ -26,6 +27,7 @@ PAGE_SIZE = 50
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("ERRORS_VISIBLE_TO")
 @csrf_protect
+@acts_once
 def overview(request: HttpRequest) -> HttpResponse:
     """Lists the open or the resolved errors, latest first. POST resolves, reopens or deletes the selected ones, or
     all that are listed."""
@@ -35,7 +37,7 @@ def overview(request: HttpRequest) -> HttpResponse:
     if source in ("site", "public"):
         kinds = kinds.filter(public=source == "public")
     if request.method == "POST":
-        _apply_action(_selected(kinds, request.POST), request.POST)
+        _apply_action(request, _selected(kinds, request.POST))
         return redirect(request.get_full_path())
     page = Paginator(kinds.order_by("-last_seen", "kind"), PAGE_SIZE).get_page(request.GET.get("page"))
     _hide_messages(request.user, list(page))
@@ -45,6 +47,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "source": source,
         "page": page,
         "rows": [(kind, local(kind.last_seen)) for kind in page],
+        "last_action": read_notice(request),
         "now": str(time.time()),
     }
     return render(request, "postroom/errors/overview.html", context)
@@ -91,23 +94,28 @@ def _selected(kinds: QuerySet[ErrorKind], form: QueryDict) -> QuerySet[ErrorKind
         raise BadRequest("until must be a time in seconds") from None
 
 
-def _apply_action(kinds: QuerySet[ErrorKind], form: QueryDict) -> None:
+def _apply_action(request: HttpRequest, kinds: QuerySet[ErrorKind]) -> None:
     """Deletes, reopens or resolves the errors, depending on the button that submitted the form."""
-    if "delete" in form:
+    if "delete" in request.POST:
+        past_tense = "deleted"
+        count = kinds.count()
         kinds.delete()
     else:
-        kinds.update(resolved=None if "reopen" in form else time.time(), news="")
+        past_tense = "reopened" if "reopen" in request.POST else "resolved"
+        count = kinds.update(resolved=None if "reopen" in request.POST else time.time(), news="")
+    show_notice(request, f"{count:,} error{pluralize(count)} {past_tense}.")
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("ERRORS_VISIBLE_TO")
 @csrf_protect
+@acts_once
 def error(request: HttpRequest, kind: str) -> HttpResponse:
     """Shows one error with one of its latest reports. POST resolves, reopens or deletes it."""
     error_kind = get_object_or_404(on_primary(ErrorKind.objects), kind=kind)
     root = urljoin(request.path, "../")
     if request.method == "POST":
-        _apply_action(ErrorKind.objects.filter(kind=kind), request.POST)
+        _apply_action(request, ErrorKind.objects.filter(kind=kind))
         return redirect(root)
     samples = list(on_primary(ErrorSample.objects).filter(kind=error_kind).order_by("-pk"))
     wanted_id = request.GET.get("report")

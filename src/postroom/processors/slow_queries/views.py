@@ -12,7 +12,7 @@ from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods, require_safe
 from sqlparse.exceptions import SQLParseError
 
-from postroom.django.toolkit import may_see_payloads, on_primary, visible_to
+from postroom.django.toolkit import acts_once, may_see_payloads, on_primary, read_notice, show_notice, visible_to
 from postroom.processors.pages import local
 from postroom.processors.users import find_users
 
@@ -25,6 +25,7 @@ PAGE_SIZE = 50
 
 @require_safe
 @visible_to("SLOW_QUERIES_VISIBLE_TO")
+@acts_once
 def overview(request: HttpRequest) -> HttpResponse:
     """Lists the slow queries, or the repeated ones, by the total time that they have taken."""
     repeated = "repeated" in request.GET
@@ -34,19 +35,27 @@ def overview(request: HttpRequest) -> HttpResponse:
     rows = [
         (query, _title(query.sql), _format_duration(query.seconds), _format_percentile(query, 95)) for query in page
     ]
-    context = {"root": request.path, "repeated": repeated, "page": page, "rows": rows}
+    context = {
+        "root": request.path,
+        "repeated": repeated,
+        "page": page,
+        "rows": rows,
+        "last_action": read_notice(request),
+    }
     return render(request, "postroom/slow_queries/overview.html", context)
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("SLOW_QUERIES_VISIBLE_TO")
 @csrf_protect
+@acts_once
 def query(request: HttpRequest, kind: str) -> HttpResponse:
     """Shows one query with its statistics. POST deletes it."""
     slow_query = get_object_or_404(on_primary(SlowQuery.objects), kind=kind)
     root = urljoin(request.path, "../")
     if request.method == "POST":
         slow_query.delete()
+        show_notice(request, "The query was deleted.")
         return redirect(root)
     if not may_see_payloads(request.user, slow_queries.name):
         slow_query.user = ""

@@ -36,6 +36,8 @@ function update(old, fresh) {
   }
   // The server no longer has the text of such an element, but somebody may be reading it.
   if (fresh.hasAttribute("data-keep") && old.querySelector("pre")) return;
+  // An update knows nothing of a refused form, whose input and errors must stay.
+  if (old.matches("details") && old.querySelector("[aria-invalid]")) return;
   for (const { name } of [...old.attributes]) {
     if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
   }

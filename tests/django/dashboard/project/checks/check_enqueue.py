@@ -4,10 +4,15 @@ import json
 import random
 import re
 import time
+from datetime import date, datetime
+from datetime import time as time_of_day
 from html import unescape
-from typing import Any
+from typing import Annotated, Any
+from uuid import UUID
 
 import httpx
+import msgspec
+import pydantic
 import pytest
 from checks.clients import dashboard_site, get_html, root, staff
 from django.core.management import CommandError, call_command
@@ -319,8 +324,97 @@ def test_every_api_gets_the_value_that_was_meant(postroom, root, closing, name, 
 def test_every_api_refuses_a_wrong_value_in_plain_words(postroom, root, closing, name, text, problem):
     response = submit(root, f"/queues/enqueue/{closing}/", **{"customer": "7", name: text})
     assert response.status_code == 400
-    assert f" cannot be enqueued: {problem}" in response.content.decode()
+    assert f'id="argument-{name}-problem" class="problem" role="alert">{problem}' in response.content.decode()
     assert not postroom.published(closing)
+
+
+def problems_at_fields(response):
+    """Returns the names of the fields that are marked as invalid, and described by an error."""
+    html = response.content.decode()
+    names = re.findall(r'aria-invalid="true" aria-describedby="([\w-]+)-problem"', html)
+    assert all(f'id="{name}-problem"' in html for name in names)
+    return [name.removeprefix("argument-") for name in names]
+
+
+def test_every_wrong_field_has_its_error_and_keeps_its_input(root, closing):
+    response = submit(root, f"/queues/enqueue/{closing}/", customer="seven", plan="3", orders="[1", really="true")
+    assert sorted(problems_at_fields(response)) == ["customer", "orders", "plan"]
+    assert b"seven</textarea>" in response.content
+
+
+class Address(pydantic.BaseModel):
+    zip_code: int
+
+
+def test_constraints_and_models_have_their_errors_at_their_fields(root):
+    @job("order")
+    def order(count: Annotated[int, msgspec.Meta(ge=1)], day: date, note: str, token: Secret):
+        pass
+
+    @job("deliver")
+    def deliver(address: Address, floor: int):
+        pass
+
+    assert problems_at_fields(submit(root, "/queues/enqueue/order/", count="0", day="x", token="t")) == [
+        "count",
+        "day",
+        "note",
+    ]
+    response = submit(root, "/queues/enqueue/deliver/", address='{"zip_code": "x"}', floor="x")
+    assert problems_at_fields(response) == ["address", "floor"]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "text", "expected"),
+    [
+        (datetime, "2027-01-31 09:00", "2027-01-31T09:00:00+01:00"),
+        (datetime, " 2027-7-1 9:00\r\n", "2027-07-01T09:00:00+02:00"),
+        (datetime | None, "2027-01-31 09:00:00 UTC", "2027-01-31T09:00:00Z"),
+        (datetime, "2027-01-31T09:00-05:00", "2027-01-31T09:00:00-05:00"),
+        (datetime, '"2027-01-31T09:00:00"', "2027-01-31T09:00:00"),
+        (time_of_day, "9:30", "09:30:00"),
+        (date, " 2027-01-31 ", "2027-01-31"),
+        (UUID, f"\t{UUID(int=7)}\u00a0", str(UUID(int=7))),
+        (str, " ada@example.com ", "ada@example.com"),
+        (str, '" 2027-01-31 09:00"', " 2027-01-31 09:00"),
+    ],
+)
+def test_a_field_takes_what_people_type(postroom, root, settings, annotation, text, expected):
+    settings.TIME_ZONE = "Europe/Berlin"
+
+    @job("note")
+    def note(value: annotation):
+        pass
+
+    assert submit(root, "/queues/enqueue/note/", value=text).status_code == 302
+    assert [json.loads(message.body) for message in broker().peek("note", 9)] == [{"value": expected}]
+
+
+def test_a_time_that_the_clocks_repeat_is_refused(root, settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+
+    @job("note")
+    def note(at: datetime):
+        pass
+
+    html = submit(root, "/queues/enqueue/note/", at="2027-10-31 02:30").content.decode()
+    assert "is ambiguous" in html
+    assert re.search(r"time zone \(now CES?T\)", html)
+
+
+def test_each_wrong_time_and_limit_has_its_error_at_its_field(postroom, root):
+    assert problems_at_fields(root.get("/queues/search/?since=soon&until=later")) == ["since", "until"]
+    assert problems_at_fields(root.get("/queues/dead/?since=1h&until=2h")) == ["until"]
+
+    @job("sync", limit=2, limit_by="tenant", rate="9/s")
+    def sync(tenant: str):
+        pass
+
+    job_id = sync.with_options(outbox=False).enqueue("acme")
+    form = {"limits": "pause", "key": " acme ", "limit": "many", "rate": "fast"}
+    assert problems_at_fields(root.post("/queues/queue/sync/", form)) == ["limit", "rate"]
+    assert root.post("/queues/queue/sync/", form | {"limit": " 3 ", "rate": "Default"}).status_code == 302
+    assert sync.status(job_id).blocked_by is not None
 
 
 def test_the_only_argument_of_a_flow_is_named_in_an_error(root):

@@ -188,7 +188,7 @@ def test_a_letter_is_requeued_with_another_payload(root: Client, postroom: Any, 
         assert f"\n{escape(payload)}</textarea>" in page
     assert broker().figures("orders").ready == 0
     page = root.post(error, {"edit": letter, "payload": '"known"'}, follow=True).content.decode()
-    assert "1 dead letter requeued." in page
+    assert f'?id={broker().peek("orders", 1)[0].id}">Show the job' in page
     assert [message.body for message in broker().peek("orders", 9)] == [b'"known"']
     assert broker().figures("orders").dead == 1
     assert f"grace has requeued dead letter {letter} of orders with another payload" in caplog.text
@@ -294,6 +294,9 @@ def test_waiting_events_are_shown_and_delayed_ones_cancelled(root: Client, staff
     assert "<code>in order</code>" in get_html(root, "/queues/queue/orders/waiting/")
     assert "in order" not in get_html(staff, "/queues/queue/orders/waiting/")
     root.post("/queues/queue/orders/waiting/", {"cancel": event})
+    assert f'cancelled. <a href="/queues/event/orders/?id={event}">' in get_html(
+        root, "/queues/queue/orders/waiting/"
+    )
     assert event not in get_html(root, "/queues/queue/orders/waiting/")
     assert "for ada" in get_html(root, "/queues/queue/orders/waiting/")
 
