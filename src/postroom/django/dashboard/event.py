@@ -34,7 +34,7 @@ from .consumers import build_progress_context
 from .enqueue import build_rerun_url
 from .event_display import build_hit_rows, format_error, format_full_payload
 from .monitor import get_monitor
-from .page import job_url, may_see_payloads, page, record_action, render_page
+from .page import job_url, may_see_payloads, may_see_recipients, page, record_action, render_page
 
 TIMEOUT: Final = 0.35
 """Seconds for which the page reads large queues."""
@@ -61,7 +61,9 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         "hit": hit,
         "replacement": find_replacement(story.attempts),
         "obstacle": describe_closure(story.closure),
-        "attempts": _build_attempt_rows(story, with_payload=with_payload),
+        "attempts": _build_attempt_rows(
+            story, with_payload=with_payload, with_replies=may_see_recipients(request.user, queue)
+        ),
         "children": [],
         "actions": [],
         "error": "",
@@ -167,7 +169,7 @@ def _build_log_rows(lines: list[LogLine]) -> list[tuple[str, str]]:
     return rows
 
 
-def _build_attempt_rows(story: EventStory, *, with_payload: bool) -> list[dict[str, Any]]:
+def _build_attempt_rows(story: EventStory, *, with_payload: bool, with_replies: bool) -> list[dict[str, Any]]:
     rows = []
     for attempt in story.attempts:
         row = {
@@ -179,6 +181,7 @@ def _build_attempt_rows(story: EventStory, *, with_payload: bool) -> list[dict[s
             "release": attempt.release,
             "step": attempt.step,
             "error": format_error(extract_exception(attempt.error, attempt.step), with_payload=with_payload),
+            "reply": safe(attempt.reply) if with_replies else "",
             "traceback": "",
             "log": "",
         }

@@ -28,19 +28,21 @@ from postroom.operate.queue_names import known_queues
 
 from .event_display import build_hit_rows
 from .monitor import get_monitor
-from .page import may_change, may_see_payloads, page, render_page
+from .page import may_change, may_see_payloads, may_see_recipients, page, render_page
 from .time_filter import get_bounds, with_time_range
 
 TIMEOUT: Final = 0.35
 """Seconds for which a search reads large queues."""
 LONG_TIMEOUT: Final = 10.0
 """The same if the user asks for more, and for a preview. Web servers kill much longer requests."""
+SLOWEST_TIMEOUT: Final = 3.0
+"""Seconds for which the history is read to find the slowest attempts."""
 MAX_HITS: Final = 100
 """How many hits are listed if one state is selected."""
 MAX_HITS_PER_STATE: Final = 20
 """How many hits of each state are listed otherwise."""
 MAX_TEXT_LENGTH: Final = 500
-PARAMETERS: Final = ("q", "queue", "state", "name", "outcome", "release", "id")
+PARAMETERS: Final = ("q", "queue", "state", "name", "outcome", "release", "id", "order")
 MAX_SUGGESTIONS: Final = 200
 DELAYS: Final = ("scheduled", "retrying")
 """The values of ``?state`` that select a part of the delayed events."""
@@ -96,7 +98,9 @@ def get_filters(request: HttpRequest, time_range: TimeRange) -> dict[str, str]:
     for name in PARAMETERS:
         text = request.GET.get(name, "").replace("\0", "").strip()
         filters[name] = text[:MAX_TEXT_LENGTH]
-    needs_history = bool(filters["outcome"] or filters["release"])
+    if filters["order"] != "slowest":
+        filters["order"] = ""
+    needs_history = bool(filters["outcome"] or filters["release"] or filters["order"])
     if needs_history and not history_states([filters["state"]]):
         filters["state"] = "finished"
     return {name: text for name, text in filters.items() if text} | time_range.parameters()
@@ -117,6 +121,8 @@ def build_query(
         release=filters.get("release", ""),
         before=request.GET.get("before", ""),
         readable=cache(partial(may_see_payloads, request.user)),
+        shows_recipients=cache(partial(may_see_recipients, request.user)),
+        slowest="order" in filters,
         any_prefix=by_prefix,
         time_range=time_range,
     )
@@ -135,7 +141,9 @@ def _render_results(
         limit = MAX_HITS_PER_STATE
         filters.pop("state", None)  # The state is missing or unknown, and the actions would refuse an unknown one.
     is_long_search = "longer" in request.GET
-    timeout = LONG_TIMEOUT if is_long_search else TIMEOUT
+    timeout = SLOWEST_TIMEOUT if query.slowest else TIMEOUT
+    if is_long_search:
+        timeout = LONG_TIMEOUT
     result = search_events(broker, query, limit, timeout)
     rows = _build_selectable_rows(query, result, request.user)
 
@@ -174,7 +182,7 @@ def _render_results(
 def _build_selectable_rows(query: SearchQuery, result: SearchResult, user: Any) -> list[dict[str, Any]]:
     """Returns the rows of the hits, each with its fingerprint and the actions that the user may apply to it."""
     is_changeable = cache(partial(may_change, user))
-    rows = build_hit_rows(result.hits, query.readable)
+    rows = build_hit_rows(result.hits, query.readable, query.shows_recipients)
     for row, hit in zip(rows, result.hits, strict=True):
         actions = [name for name in SEARCH_ACTIONS if action_applies(name, hit, query)]
         if actions and not is_changeable(hit.queue):
@@ -203,7 +211,7 @@ def _build_tabs(filters: dict[str, str], selected_state: str, result: SearchResu
             count = ""  # The other states were not searched.
         else:
             count = _format_hit_count(result, state)
-        tab_filters = filters | {"state": state, "outcome": "", "release": ""}
+        tab_filters = filters | {"state": state, "outcome": "", "release": "", "order": ""}
         tabs.append({"label": label, "address": search_url(**tab_filters), "is_current": is_current, "count": count})
     return tabs
 
