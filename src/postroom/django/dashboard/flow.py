@@ -98,7 +98,6 @@ def flow_detail(request: HttpRequest, queue: str) -> HttpResponse:
         description += f" to step {safe(request.POST.get('step', ''))}"
     record_action(request, action, queue, description)
     show_notice(request, ACTIONS[action].notice)
-    show_notice(request, ACTIONS[action].notice)
     return redirect(reverse("postroom:flow", args=[queue], query={"id": flow_id}))
 
 
