@@ -29,6 +29,10 @@ from testbed.waiting import TIMEOUT, eventually
 STATIC = Path(str(postroom.django.__file__)).parent / "static" / "postroom"
 PAGE = """{% load postroom %}<!doctype html><html lang="en"><title>Exports</title><main><h1>Exports</h1>
 {% event_progress queue event %}</main>"""
+UNANSWERED_PAGE = """<postroom-progress></postroom-progress><script type="module" src="progress.js"></script><script>
+window.answers = [];
+window.fetch = async () => ({ ok: true, json: () => new Promise((resolve) => answers.push(resolve)) });
+</script>"""
 
 exports = Queue("exports", int)
 
@@ -157,3 +161,19 @@ def test_the_page_follows_the_event(live_server: Any, postroom: Any) -> None:
         eventually(lambda: seen.is_set() or looking.done())
         postroom.drain()
         looking.result()
+
+
+@pytest.mark.browser
+def test_a_slow_answer_does_not_replace_a_newer_one() -> None:
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium-headless-shell"))
+        tab = browser.new_page()
+        tab.set_default_timeout(TIMEOUT * 1000)
+        tab.route("**/*.js", lambda route: route.fulfill(path=STATIC / route.request.url.split("/")[-1]))
+        tab.route("**/page/", lambda route: route.fulfill(content_type="text/html", body=UNANSWERED_PAGE))
+        tab.goto("http://127.0.0.1/page/")
+        tab.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+        tab.evaluate("answers[1]({ state: 'done', html: 'Done' })")
+        tab.evaluate("answers[0]({ state: 'running', html: 'Running' })")
+        assert tab.text_content("postroom-progress") == "Done"
+        browser.close()

@@ -10,6 +10,7 @@ class EventProgress extends HTMLElement {
   #state = "";
   #pause = EVERY;
   #timer = 0;
+  #latest = 0; // numbers the requests, so that a slow answer cannot replace a newer one
   #look = () => this.#refresh();
 
   connectedCallback() {
@@ -25,11 +26,13 @@ class EventProgress extends HTMLElement {
   async #refresh() {
     clearTimeout(this.#timer);
     if (document.hidden || ENDED.includes(this.#state)) return;
+    const request = ++this.#latest;
     try {
       const response = await fetch(`${this.dataset.url}&seen=${this.#state}`, { signal: AbortSignal.timeout(30_000) });
       if (response.status === 403) return; // signed out
       if (!response.ok) throw new Error(response.statusText);
       const { state, html } = await response.json();
+      if (request !== this.#latest) return;
       const fresh = document.createElement("div");
       fresh.innerHTML = html;
       updateChildren(this, fresh);
