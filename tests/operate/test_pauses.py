@@ -50,6 +50,16 @@ def pay(number: int) -> None:
 def payouts(run: Run, count: int) -> None:
     run.each(pay, list(range(count)))
 """
+DATABASE = """
+import postroom.sqlalchemy
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
+
+engine = create_engine("sqlite:///bank.db", connect_args={"timeout": 60})
+postroom.sqlalchemy.create_tables(engine)
+postroom.sqlalchemy.bind(sessionmaker(engine))
+"""
+"""With RabbitMQ, flows need the application's database."""
 COUNT = 300
 
 
@@ -59,7 +69,8 @@ class Bank:
     def __init__(self, project: Project) -> None:
         self.project = project
         self._suffix = project.invites.partition("-")[2]
-        (project.folder / "bank.py").write_text(JOBS.replace("SUFFIX", self._suffix))
+        database = DATABASE if project.broker.startswith("amqp") else ""
+        (project.folder / "bank.py").write_text(database + JOBS.replace("SUFFIX", self._suffix))
         project.environment["POSTROOM_APP"] = "bank"
 
     def queue(self, name: str) -> str:

@@ -5,10 +5,11 @@ early."""
 
 from typing import Final
 
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.tables.broker import EXACT, Statements
 
 from .deletion import EXISTING_QUEUES
-from .pauses import IS_OPEN, IS_PAUSED
+from .pauses import IS_OPEN
 from .schema import BLOCKED, DELAYED, IN_HAND, IS_TIMED, NEXT_URGENT, NOW, READY, TIMED_DUE
 
 _QUEUE: Final = "(SELECT id FROM queues WHERE name = ?1)"
@@ -131,7 +132,8 @@ FROM wanted JOIN held ON queue = wanted.id
 UNION ALL SELECT name, 'dead', {_estimate("dead WHERE queue = wanted.id")}, NULL FROM wanted
 UNION ALL SELECT name, 'consumers', count(*), NULL
 FROM wanted JOIN subscriptions ON queue = wanted.id WHERE hold NOT IN {_DEAD_SESSIONS} GROUP BY name
-UNION ALL SELECT name, 'paused', {IS_PAUSED}, NULL FROM wanted
+UNION ALL SELECT value, 'paused', 1, NULL FROM json_each(?1)
+WHERE EXISTS (SELECT 1 FROM queues WHERE name IN (value, '{ALL_QUEUES}') AND paused = 1)
 UNION ALL SELECT name, 'held_for', until - {NOW} + 1, NULL
 FROM wanted JOIN held_queues ON queue = wanted.id WHERE until > {NOW}
 """  # noqa: S608

@@ -8,7 +8,7 @@ from postroom import cancel_event
 from postroom.base.wire.headers import KEY
 from postroom.core.queues import registry
 from postroom.core.queues.groups import declared_groups
-from postroom.core.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker, current
 from postroom.django.dashboard import pausing
 from postroom.django.dashboard.without_project import Visitor
 from postroom.django.schedules.models import Schedule
@@ -183,6 +183,7 @@ def test_the_dashboard_pauses_the_queues_of_tasks_and_leaves_their_own_pauses(rf
         request.user = Visitor("ada", True, None, None, None, "")
         getattr(pausing, button)(request, broker(), queue, with_parts(broker(), queue))
 
+    current().registry.import_handlers()
     double, halve = (f"task.{task.module_path}" for task in (tasks.double, tasks.halve))
     press("pause", double)
     press("pause", "tasks.default")

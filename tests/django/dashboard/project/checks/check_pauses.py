@@ -34,6 +34,7 @@ def test_a_pause_of_all_queues_shows_on_every_page(root: Client, staff: Client) 
     assert "No job is running." in page
     for path in ("", "search/", "dead/", "flows/", "schedules/", "consumers/", "audit/", "queue/orders/", "?live"):
         assert "a &lt;migration&gt;" in staff.get(f"/queues/{path}").content.decode(), path
+    assert "No worker is running for" not in get_html(root, "/queues/")
     assert 'name="resume"' not in get_html(staff, "/queues/pause/")
     root.post("/queues/pause/", {"resume": ""})
     assert "Everything was paused" not in get_html(root, "/queues/")
