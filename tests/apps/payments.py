@@ -4,17 +4,28 @@ import os
 import time
 from pathlib import Path
 
-from postroom import job
+from postroom import Run, flow, job
 
 
 def _is_repaired() -> bool:
     return (Path(os.environ["STAGE_FOLDER"]) / "repaired").exists()
 
 
-@job("pay", max_attempts=1, search_by=["order"])
-def pay(order: int) -> None:
+def _transfer() -> None:
     if not _is_repaired():
         raise ConnectionError("the bank is down")
+
+
+@job("pay", max_attempts=1, search_by=["order"])
+def pay(order: int) -> None:
+    _transfer()
+
+
+if not os.environ.get("POSTROOM_BROKER", "").startswith("amqp"):  # RabbitMQ alone cannot store flows.
+
+    @flow("payout", max_attempts=1)
+    def payout(run: Run, order: int) -> None:
+        run.step(_transfer)
 
 
 @job("remind", search_by=["order"])

@@ -12,6 +12,7 @@ from postroom.core.history.store import store_of
 from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
 from postroom.operate.events.dead import requeue_dead_letters
 from postroom.operate.events.erase import erase_value
+from postroom.operate.events.flows import count_flows, flows_by_state
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.events.story import event_story
@@ -73,6 +74,18 @@ def test_a_retried_job_is_not_dead_while_the_history_lacks_its_end(stage, app):
     assert stage.broker.purge("pay") == 1  # It leaves the broker, and nobody has recorded that.
     assert phases(stage, "ConnectionError") == phases(stage, "4712") == ["retried"]
     assert story_phase(stage, "pay", job_id) == "retried"
+
+
+@pytest.mark.parametrize("stage", ["sqlite", "postgresql"], indirect=True)
+def test_a_retried_flow_is_listed_and_counted_as_running_before_a_worker_takes_it(stage, app):
+    retried_id, dead_id = app.payout.enqueue(1), app.payout.enqueue(2)
+    work_until_empty(stage)
+    requeue_dead_letters(stage.broker, ["payout"], lambda letter: letter.id == retried_id)
+    states = {flow.id: flow.state for flow in flows_by_state(stage.broker, "payout", 1)}
+    assert states == {retried_id: "running", dead_id: "dead"}
+    assert count_flows(stage.broker, ["payout"]) == {"payout": {"dead": 1, "running": 1}}
+    work_until_empty(stage)
+    assert count_flows(stage.broker, ["payout"]) == {"payout": {"dead": 2}}
 
 
 def test_a_requeue_by_a_clock_that_is_ahead_does_not_hide_the_success():

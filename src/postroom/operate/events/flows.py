@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import islice
 from typing import Final, Literal
 
 import msgspec
@@ -18,6 +19,7 @@ from postroom.base.wire.states import Phase
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.lines.closures import stored_rules
+from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.queues.roles import owning_queue, role_of
@@ -38,6 +40,8 @@ from .abbreviations import abbreviates, names_another_event
 
 MAX_CANDIDATES: Final = 100
 """How many of the flows whose ids begin with a prefix are examined."""
+MAX_REQUEUED: Final = 1000
+"""How many dead flows of a queue are examined for whether they were requeued."""
 
 StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
 STATES: Final[dict[FlowState, StateName]] = {
@@ -214,7 +218,11 @@ def count_flows(
     counts_by_queue = count_by_state(require_flow_rows(broker, "").table, queues, stored_states)
     named_counts = {}
     for queue, counts in counts_by_queue.items():
-        named_counts[queue] = {name: counts[state] for state, name in STATES.items() if state in counts}
+        if FlowState.DEAD in counts:
+            requeued_count = len(_find_requeued_flows(broker, queue))
+            counts[FlowState.DEAD] -= requeued_count
+            counts[FlowState.RUNNING] = counts.get(FlowState.RUNNING, 0) + requeued_count
+        named_counts[queue] = {name: counts[state] for state, name in STATES.items() if counts.get(state)}
     return named_counts
 
 
@@ -239,12 +247,38 @@ def flows_by_state(
     """Returns up to ``limit`` flows for each of these states, those that entered it earliest first."""
     flow_rows = require_flow_rows(broker, queue)
     describe_pause = pause_describer(broker, queue)
+    requeued_rows = _find_requeued_flows(broker, queue) if "dead" in states or "running" in states else {}
     flows = []
     for state, name in STATES.items():
-        if name in states:
-            for flow_id, row in flow_rows.flows(state, limit):
-                flows.append(_flow_from_row(flow_rows, queue, flow_id, row, describe_pause))
+        if name not in states:
+            continue
+        rows = dict(flow_rows.flows(state, limit + len(requeued_rows)))
+        if state is FlowState.DEAD:
+            rows = {flow_id: row for flow_id, row in rows.items() if flow_id not in requeued_rows}
+        elif state is FlowState.RUNNING:
+            rows |= requeued_rows
+        for flow_id, row in islice(rows.items(), limit):
+            flows.append(_flow_from_row(flow_rows, queue, flow_id, row, describe_pause))
     return flows
+
+
+def _find_requeued_flows(broker: Broker, queue: str) -> dict[str, ResultRow]:
+    """Returns rows for the flows that run again, although they are stored as dead until a consumer takes them. Only
+    the history knows that, so there are none if it cannot be read."""
+    dead_rows = dict(require_flow_rows(broker, queue).flows(FlowState.DEAD, MAX_REQUEUED))
+    if not dead_rows:
+        return {}
+    since = min(row.at for row in dead_rows.values())
+    try:
+        attempts = store_of(broker).find(queues=[queue], outcome="retried", since=since, limit=MAX_REQUEUED)
+    except PostroomError:
+        return {}
+    requeued_rows = {}
+    for attempt in attempts:
+        row = dead_rows.get(attempt.id)
+        if attempt.is_requeue and row is not None and row.at < attempt.ended:
+            requeued_rows[attempt.id] = msgspec.structs.replace(row, state=FlowState.RUNNING)
+    return requeued_rows
 
 
 def pause_describer(broker: Broker, queue: str) -> Callable[[Message | None], str]:

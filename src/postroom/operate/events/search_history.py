@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import Any, Final
 
+from msgspec import structs
+
 from postroom.base.formatting import format_duration, format_time
 from postroom.base.settings import DetailLevel
 from postroom.base.wire.mail import MAIL_QUEUES
@@ -117,8 +119,9 @@ class HistorySearch:
         if attempt.final_outcome is not Outcome.SUCCEEDED and broker.shows_events:
             event = broker.find(match.queue, match.id)
             if event is not None:
-                hit.detail = hit_phase(event_hit(match.queue, event))
-                hit.is_cancelled = False
+                # It stays a hit of the history, because neither a list of its state nor an action would find it.
+                present = event_hit(match.queue, event)
+                return structs.replace(present, state=HISTORY, detail=hit_phase(present), at=hit.at, mark=b"")
         return hit
 
     def _find_candidates(self) -> list[RecordedAttempt]:

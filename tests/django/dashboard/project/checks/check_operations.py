@@ -13,6 +13,7 @@ import pytest
 from checks.clients import dashboard_site, get_html, root, staff
 from checks.sample_health import publish_metrics, set_problems
 from checks.sample_jobs import parcel
+from django.core.management import call_command
 from django.test import Client
 
 from postroom import assign_queue, job, queue_json_publish
@@ -25,6 +26,11 @@ from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.segments import GapRow
 from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.schedules.schedule_publisher import (
+    ScheduleRecord,
+    ScheduleRecordKind,
+    schedule_stream_name,
+)
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore
 from postroom.core.runtime.extension import PlannedSchedule
@@ -228,6 +234,29 @@ def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
     assert "An extra job was enqueued" in root.post(address, follow=True).content.decode()
     assert len(postroom.published("stocktaking")) == 1
     assert [(each.who, each.action) for each in audit.audit_entries(broker(), 9)] == [("grace", "run")]
+
+
+def test_a_schedule_without_a_worker_is_overdue(staff: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    broker().declare("stocktaking")
+    page = get_html(staff, "/queues/schedules/")
+    assert "No worker is running for" in page
+    assert ">no workers<" in page
+    assert ">overdue<" not in page
+    schedule = str(current().registry.assignments["stocktaking"].schedule)
+    last_run = ScheduleRecord(ScheduleRecordKind.DONE, schedule, datetime.now(UTC) - timedelta(hours=3))
+    entry = Message(new_id(), msgspec.json.encode(last_run), {}, time.time())
+    broker().publish(schedule_stream_name("stocktaking"), [entry], 0, TIMEOUT)
+    assert ">overdue<" in get_html(staff, "/queues/schedules/")
+    call_command("postroom", "schedule")
+    assert re.search(r"stocktaking .* OVERDUE", capsys.readouterr().out)
+
+
+def test_the_verdict_counts_the_queues_that_are_listed(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_problems(monkeypatch)
+    page = get_html(staff, "/queues/")
+    listed_queues = re.findall(r'<tr[^>]* id="queue-([^"]+)"', page)
+    assert "parcels" in listed_queues  # A flow has two more queues, which are not listed.
+    assert f"No problems in {len(listed_queues)} queues" in page
 
 
 def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: Any, recorded: Any) -> None:
