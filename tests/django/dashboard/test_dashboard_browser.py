@@ -140,7 +140,7 @@ def test_a_letter_is_edited_with_the_keyboard(stage: Stage, dashboard: Dashboard
     assert page.evaluate("document.activeElement.value") == "[1]"
     text.fill('{"n": "edited"}')
     page.get_by_role("button", name="Requeue with this payload").press("Enter")
-    page.get_by_text("1 dead letter requeued.").wait_for()
+    page.get_by_text("The dead letter was replaced by a new job").wait_for()
     stage.until(lambda: "edited" in stage.ns())
     assert len(stage.dead("other")) == 1
     assert "somebody with the token has requeued dead letter" in stage.log(dashboard.process)

@@ -66,7 +66,7 @@ def test_a_job_is_run_by_hand(stage, dashboard, page):
     page.get_by_label("since date").fill("2027-01-02")
     page.get_by_label("Reason").fill("by hand")
     page.get_by_role("button", name="Enqueue").click()
-    assert "customer" in page.get_by_role("alert").text_content()
+    expect(page.get_by_label("customer")).to_have_accessible_description("customer must be a whole number")
     expect(page.get_by_label("customer")).to_have_value("</textarea>")
     page.get_by_label("customer").fill("4711")
     page.get_by_role("button", name="Enqueue").dblclick()
