@@ -10,6 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.formatting import describe_duration, pluralize
+from postroom.base.policy.controls import PAUSE_DELAY
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.reserved_names import ALL_QUEUES
@@ -116,6 +117,8 @@ class PauseWatch:
     def wait(self, idle_timeout: float | None = None) -> Activity:
         """Waits up to ``CONFIRM_TIMEOUT`` until no worker starts a job. With ``idle_timeout``, it waits for so many
         seconds instead, and until no job runs. Returns what it has seen last."""
+        if self._broker.other_processes:
+            time.sleep(PAUSE_DELAY)  # The children of a flow run in other queues, and confirm nothing.
         deadline = time.monotonic() + (CONFIRM_TIMEOUT if idle_timeout is None else idle_timeout)
         while True:
             try:

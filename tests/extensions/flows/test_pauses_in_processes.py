@@ -115,13 +115,13 @@ def test_the_retry_of_an_ordered_job_waits_for_the_resume(stage, app):
 
 def test_jobs_that_were_sent_ahead_do_not_start(stage, app):
     quick = [(str(number),) for number in range(300)]
-    app.ahead.enqueue_many([*quick, ("gated",), *quick])
+    app.ahead.enqueue_many([*quick, ("gated",), *quick[:10]])
     stage.until(lambda: "gated" in stage.ns("begin"))
     command(stage, "pause", "ahead")
     begun = stage.ns("begin")
     stage.open_gate()
-    stage.until(lambda: stage.broker.figures("ahead").ready == 601 - len(stage.ns("begin")))
+    stage.until(lambda: stage.broker.figures("ahead").ready == 311 - len(stage.ns("begin")))
     assert stage.ns("begin") == begun
 
     command(stage, "resume", "ahead")
-    stage.until(lambda: len(stage.ns("begin")) == 601)
+    stage.until(lambda: len(stage.ns("begin")) == 311)

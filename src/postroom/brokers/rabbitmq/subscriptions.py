@@ -288,8 +288,6 @@ class Subscriptions:
                 self.realign(shard)
             if pause.is_paused and not was_paused:
                 await subscription.align(connection)
-                for shard in queue.shards:  # A later delivery would tell the listener that the pause has ended.
-                    await self.align(shard, fresh=False)
                 pause.is_reported = True
                 self.listener.on_pause(subscription.queue)
                 if subscription.channel is None:  # A queue that is missing would look as if it had no worker.
