@@ -147,6 +147,32 @@ def test_the_bars_of_a_flow_share_a_scale_and_leave_out_the_wait_for_a_worker(ro
 
 
 @pytest.mark.medium
+def test_the_time_as_a_dead_letter_is_no_part_of_a_step(root, record):
+    start = time.time() - 20
+    steps = (RecordedStep("ship", "done", start + 20),)
+    record(
+        RecordedAttempt("orders", "order-1", start + 1, 1, "buried", step="ship"),
+        RecordedAttempt(
+            "orders", "order-1", start + 20, 2, "consumed", ending="done", timeline=steps, published=start
+        ),
+    )
+    assert read_bars(get_html(root, "/queues/queue/orders/flow/?id=order-1")) == [("2 s", 90, 10)]
+
+
+@pytest.mark.medium
+def test_the_page_of_a_paused_flow_says_so(root):
+    flow_id = new_id()
+    broker().publish("payouts", [Message(flow_id, b"null", {}, time.time())], 0, TIMEOUT)
+    path = f"/queues/queue/payouts/flow/?id={flow_id}"
+    assert "it waits for a worker" in get_html(root, path)
+    broker().pause("payouts")
+    html = get_html(root, path)
+    assert ">Paused" in html
+    assert "No further step starts, because payouts is paused." in html
+    assert "waits for a worker" not in html
+
+
+@pytest.mark.medium
 def test_a_flow_states_the_limits_that_it_reaches(root, record):
     now = time.time()
     failed = RecordedStep("item 7", "failed", now)
