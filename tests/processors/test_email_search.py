@@ -131,7 +131,7 @@ def test_a_providers_api_answers_for_each_recipient(anywhere):
 def test_the_dashboard_answers_from_any_page_without_showing_the_mail(site, browser):
     site.send("ada@example.com", "bob@example.com")
     site.work(attempts=2)
-    dashboard = Dashboard(site.stage)
+    dashboard = Dashboard(site.stage, "--app", "postroom.processors.email.queues")
     with browser.new_context() as context:
         context.set_default_timeout(TIMEOUT * 1000)
         page = context.new_page()
