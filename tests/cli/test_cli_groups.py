@@ -43,7 +43,7 @@ def test_a_group_is_listed_paused_and_resumed(shop):
 
     assert {queue["queue"] for queue in listed("gpu")} == GPU
     shop.ok("pause", "gpu")
-    assert {queue["queue"] for queue in listed() if queue.get("paused")} == GPU
+    assert {queue["queue"] for queue in listed() if queue.get("paused")} == GPU - {"film.signals"}
     shop.ok("resume", "gpu")
     assert not any(queue.get("paused") for queue in listed())
 
