@@ -154,6 +154,8 @@ def test_an_edited_dead_letter_and_its_replacement_are_linked(stage, dashboard, 
 
 
 def test_a_refused_notification_stays_through_updates(stage, dashboard, page):
+    if stage.broker.results is None:
+        pytest.skip("on RabbitMQ, a flow needs a separate database for its checkpoints")
     page.goto(f"{dashboard.url}enqueue/approve/")
     page.get_by_label("order").fill("7")
     page.get_by_role("button", name="Enqueue").click()
