@@ -46,7 +46,9 @@ def run(args: Any) -> None:
     if args.key is not None:
         if args.wait:
             raise UsageError("--wait concerns whole queues: give it without --key")
-        confirmation = change_and_record(broker_with_queue(args), args, {Setting.PAUSED: True})
+        broker = broker_with_queue(args)
+        confirmation = change_and_record(broker, args, {Setting.PAUSED: True})
+        pauses.await_key_pause(broker, name)
         show(f"{confirmation}; to resume: {resume_command(name, args.key)}")
         return
     broker = broker_for(args)

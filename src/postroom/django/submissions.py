@@ -23,9 +23,8 @@ from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
 from postroom.base.wire.message import new_id
 from postroom.base.wire.stream import SUBMISSIONS
-from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 from postroom.errors import PostroomError
-from postroom.extend import broker
+from postroom.extend import DecodedEntry, TypedStream, broker
 
 from .permission import View
 

@@ -21,13 +21,15 @@ from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, ReportQuestion
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError
 from postroom.operate.events.audit import Actor, AuditEntry, latest_pauses, record_change
-from postroom.operate.queue_names import known_queues
+from postroom.operate.queue_names import known_queues, with_parts
 
 CONFIRM_TIMEOUT: Final = 5.0
 """Seconds in which the workers must confirm a pause."""
 BROADCAST_TIMEOUT: Final = 0.5
 """Seconds for one round of answers on a broker that cannot tell when all workers have answered."""
 POLL_INTERVAL: Final = 0.2
+KEY_DELAY: Final = 2.0
+"""Seconds in which workers follow the pause of a key, as ``ControlStore.change`` promises."""
 
 
 class Activity(Struct, frozen=True):
@@ -76,6 +78,13 @@ def resume(broker: Broker, name: str, queues: list[str], actor: Actor, reason: s
             broker.resume(queue)
             record_change(broker, actor, "resume", queue, f"resumed {subject(queue)}", reason)
     return kept
+
+
+def await_key_pause(broker: Broker, queue: str) -> None:
+    """Waits until the queue's workers, if it has any, follow a key's pause that has just been stored. Raises
+    BrokerError."""
+    if broker.other_processes and any(broker.consumer_counts(with_parts(broker, queue)).values()):
+        time.sleep(KEY_DELAY)
 
 
 def describe_pause_of_all(broker: Broker) -> str:

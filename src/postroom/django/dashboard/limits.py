@@ -14,6 +14,7 @@ from postroom.errors import PostroomError
 from postroom.extend import Broker
 from postroom.operate import limits
 from postroom.operate.limits import LimitValues, describe_limit
+from postroom.operate.pauses import await_key_pause
 
 from .page import may_see_payloads, record_action
 
@@ -83,6 +84,8 @@ def change_limits(request: HttpRequest, broker: Broker, queue: str) -> None:
         changes = limits.change_limits(store, queue, key, _read_values(request) | _ACTIONS.get(action, {}))
     for change in changes:
         record_action(request, change.action, queue, change.what, key=key or "")
+    if action == "pause":
+        await_key_pause(broker, queue)
 
 
 def _read_values(request: HttpRequest) -> dict[Setting, object]:

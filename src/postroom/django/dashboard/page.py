@@ -43,7 +43,7 @@ SECTIONS: Final = {
 }
 """The entry of the navigation that a page belongs to, unless it has one of its own."""
 
-DEFAULT_CONTEXT: Final = {"section": "", "queue": "", "live": False, "refresh_interval": 3}
+DEFAULT_CONTEXT: Final = {"section": "", "queue": "", "live": False, "refresh_interval": 3, "pause_of_all": ""}
 """The variables that every page has. A ``live`` page updates a part of itself every ``refresh_interval`` seconds."""
 
 

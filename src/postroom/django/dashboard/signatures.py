@@ -17,13 +17,12 @@ from postroom.base.wire.plain_arguments import find_wrong_argument
 from postroom.base.wire.plain_words import in_plain_words
 from postroom.base.wire.pydantic_types import arguments_type
 from postroom.base.wire.secret import is_secret_type
-from postroom.core.publish.messages import content_of_json
 from postroom.django.task_finders import task_finders
 from postroom.errors import WrongPayload
 from postroom.extend import PublishOptions, find_route
 from postroom.extensions.calls.arguments import SingleArgument
 from postroom.extensions.calls.definition import JobDefinition
-from postroom.operate.events.enqueue import declared_jobs
+from postroom.operate.events.enqueue import declared_jobs, typed_message
 from postroom.operate.events.time_range import InvalidTimeRange, parse_time
 
 _CONTAINERS: Final[dict[int, type]] = {inspect.Parameter.VAR_POSITIONAL: list, inspect.Parameter.VAR_KEYWORD: dict}
@@ -182,7 +181,7 @@ class JobSignature:
     def find_problems(self, arguments: dict[str, Any]) -> dict[str, str]:
         """Returns why each wrong value is wrong, by the name of its field."""
         with suppress(WrongPayload):
-            content_of_json(self.route, self.to_payload(arguments))
+            typed_message(self.route, self.to_payload(arguments), self.options, original=None)
             return {}
         # The payload's decoder stops at the first wrong value.
         problems = {}
