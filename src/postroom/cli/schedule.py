@@ -9,6 +9,7 @@ from typing import Any
 
 from postroom.base.formatting import first_line, format_time
 from postroom.base.text.printable import json_line, safe, show
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.core.runtime.extension import PlannedSchedule
 from postroom.operate.health.schedule_list import is_overdue, list_schedules, run_schedule_now
 
@@ -43,6 +44,7 @@ def run(args: Any) -> None:
         for schedule in schedules:
             show(json_line(schedule))
         return
+    paused = set(filter(broker.is_paused, {ALL_QUEUES, *(schedule.queue for schedule in schedules)}))
     rows = [
         [
             schedule.queue,
@@ -50,7 +52,7 @@ def run(args: Any) -> None:
             format_time(schedule.latest.timestamp() if schedule.latest else None, zone=True),
             format_time(schedule.next.timestamp() if schedule.next else None, zone=True),
             safe(schedule.name or ""),
-            _format_remark(schedule),
+            _format_remark(schedule, paused),
         ]
         for schedule in schedules
     ]
@@ -62,9 +64,13 @@ def run(args: Any) -> None:
     show(table(heads, rows) or "no queue has a schedule: give @job or @assign_queue the argument every=")
 
 
-def _format_remark(schedule: PlannedSchedule) -> str:
+def _format_remark(schedule: PlannedSchedule, paused_queues: set[str]) -> str:
     if schedule.problem:
         return first_line(schedule.problem)
     if schedule.next is None:
         return "PAUSED"
+    if ALL_QUEUES in paused_queues:
+        return "ALL QUEUES PAUSED"
+    if schedule.queue in paused_queues:
+        return "QUEUE PAUSED"
     return "OVERDUE" if is_overdue(schedule) else ""

@@ -194,10 +194,10 @@ class Drain(InlineConsumer):
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
         for (event, *_), _, error in outcomes:
-            if isinstance(error, Paused):
+            if _polls_pause(error):
                 self._paused.append((event.delivery.queue, event.delivery.message))
                 self.settlement.discard_item(event)
-        outcomes = [outcome for outcome in outcomes if not isinstance(outcome.error, Paused)]
+        outcomes = [outcome for outcome in outcomes if not _polls_pause(outcome.error)]
         for events, outcome, _ in outcomes:
             if not isinstance(outcome, Failed):
                 self.count_done(events)
@@ -286,6 +286,11 @@ class Drain(InlineConsumer):
             self._error = error
         if not self._is_eager or isinstance(error, KeyboardInterrupt):
             self.stop()
+
+
+def _polls_pause(error: BaseException | None) -> bool:
+    """Returns whether the event waits for a pause other than its own, during which the broker would keep it."""
+    return isinstance(error, Paused) and error.after > 0
 
 
 def _without_outage(result: InlineOutcome) -> InlineOutcome:

@@ -7,6 +7,7 @@ import pytest
 
 from postroom import event_status, list_flows
 from postroom.core.runtime.runtime import override
+from postroom.operate.health.listing import list_queues_in_broker
 from postroom.sqlalchemy import create_tables
 from tests.core.consumer.conftest import anywhere  # noqa: F401 - a fixture
 
@@ -99,6 +100,35 @@ def test_descendants_stop_while_the_same_flow_goes_on_for_others(stage, app):
     command(stage, "resume", "payouts")
     wait_until_done(stage, "payouts", paused)
     assert stage.ns("begin")[4:] == ["a 2", "a 3"]
+
+
+def test_waiting_for_a_pause_is_no_failure(stage, app):
+    app.payouts.enqueue("a")
+    stage.until(lambda: stage.ns("begin"))
+    command(stage, "pause", "payouts")
+    stage.open_gate()
+    wait_until_left(stage, "grandchild")
+    stage.until(lambda: "run: postroom resume payouts" in stage.log())
+    (report,) = stage.broker.reports({"grandchild": 1}, 5)
+    assert report.failures.is_clean
+    assert not report.failures.retries
+    assert "runs again" not in stage.log()
+    assert stage.log().count("run: postroom resume") == 1
+
+
+def test_a_worker_logs_a_window_once_and_is_still_counted(stage, app):
+    app.transfer.enqueue("a")
+    stage.until(lambda: stage.ns("begin"))
+    try:
+        command(stage, "pause", "--all")
+        stage.until(lambda: "run: postroom resume --all" in stage.log())
+        (queue,) = list_queues_in_broker(stage.broker, ["transfer"]).queues
+        assert queue.figures.consumers == 1
+    finally:
+        command(stage, "resume", "--all")
+    stage.until(lambda: "warning the pause of all queues has ended" in stage.log())
+    assert stage.log().count("run: postroom resume") == 1
+    assert "is resumed" not in stage.log()
 
 
 def test_the_retry_of_an_ordered_job_waits_for_the_resume(stage, app):

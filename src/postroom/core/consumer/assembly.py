@@ -23,6 +23,7 @@ from .recoveries.factory import Recoveries
 from .schedules.schedule_publisher import SchedulePublishers
 from .session.answers import QuestionResponder
 from .session.listener import SessionListener
+from .session.pause_log import PauseLog
 from .session.served_queues import ServedQueues
 from .session.subscriptions import Subscriptions
 from .state.active_queues import ActiveQueues
@@ -71,7 +72,7 @@ def assemble(
     queues: dict[str, QueueState] = {}
     active = ActiveQueues[QueueState]()
     in_flight = InFlightEvents()
-    listener = SessionListener()
+    listener = SessionListener(PauseLog(broker, loop))
     session = broker.session(loop, listener, connection_name or name)
     settlement = Settlement(session, in_flight, queues, log, hooks, moment)
 

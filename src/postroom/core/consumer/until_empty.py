@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.system.threads import in_background
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.session import Session
@@ -217,7 +218,9 @@ class DrainMonitor:
             if not figures.ready:
                 continue
             if figures.paused:
-                problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {name}")
+                are_all_paused = await asyncio.wrap_future(in_background(partial(self._broker.is_paused, ALL_QUEUES)))
+                target = "--all" if are_all_paused else name
+                problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {target}")
                 continue
             if figures.held_for or self._holds.seconds_left(queues[name]):
                 return DrainPending(f"jobs of {name} wait until the hold of a Retry has ended", is_own_work=True)

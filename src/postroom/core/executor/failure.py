@@ -9,7 +9,17 @@ from postroom.base.databases import sqlite_locks
 from postroom.base.exception_groups import sole_cause
 from postroom.base.policy.retry_rule import RetryRule, deciding_error, rule_for
 from postroom.base.policy.verdict import FailureKind
-from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Outage, Republished, Retry, TooLate
+from postroom.base.signals import (
+    Bury,
+    Drop,
+    EventCancelled,
+    NeedsNewerCode,
+    Outage,
+    Paused,
+    Republished,
+    Retry,
+    TooLate,
+)
 from postroom.base.wire.error_info import ErrorInfo
 
 from .main_thread import needs_main_thread
@@ -92,6 +102,7 @@ def failure(
             failed.hold = "queue" if cause.hold == "queue" else True
         if isinstance(cause, Outage):
             failed.outage_seconds = float(cause.lasted)
+        failed.is_paused = isinstance(cause, Paused)
         return failed
     except BaseException as broken:  # noqa: BLE001 - Reading the exception may raise anything.
         info = ErrorInfo(type(error).__name__, f"(it cannot be shown: reading it raised {type(broken).__name__})")

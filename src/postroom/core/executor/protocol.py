@@ -337,7 +337,8 @@ class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
     the error because the handler was not on the main thread. ``memory`` is as in ``Done``. With ``hold``, the event's
     key or queue waits for ``after`` seconds too. ``is_lock_conflict`` means that SQLite gave up waiting for a
-    lock. ``is_excusable`` means that a timeout has caused it, so a blocked event loop may excuse it."""
+    lock. ``is_excusable`` means that a timeout has caused it, so a blocked event loop may excuse it.
+    ``is_paused`` means that a pause has postponed it, which is neither a failure nor a success."""
 
     queue: str
     places: list[int]
@@ -346,6 +347,7 @@ class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     hold: bool | Literal["queue"] = False
     is_lock_conflict: bool = False
     is_excusable: bool = False
+    is_paused: bool = False
 
 
 class Stop(Struct, tag=9, array_like=True):

@@ -27,6 +27,7 @@ from .page import format_reason, job_url, may_change, may_see_payloads, page, re
 from .problem_rows import build_problems_context
 
 MAX_SCHEDULES: Final = 200
+QUEUE_PAUSED: Final = "queue paused"
 REFRESH_INTERVAL: Final = 10
 """Seconds between two updates of the page, each of which asks the broker about every schedule."""
 
@@ -85,10 +86,10 @@ def _affects_schedules(problem: Problem, scheduled_queues: set[str]) -> bool:
 def _describe_obstacle(queue: str, snapshot: Snapshot) -> str:
     """Says why a job of this queue would not run now, or returns an empty string."""
     summary = snapshot.summaries.get(queue)
+    if summary is not None and summary.is_paused:
+        return QUEUE_PAUSED
     if summary is None or summary.workers is None:
         return "workers unknown"
-    if summary.is_paused:
-        return "queue paused"
     return "" if summary.workers else "no workers"
 
 
@@ -97,6 +98,7 @@ def _build_row(plan: PlannedSchedule, broker: Broker, user: Any, snapshot: Snaps
     default_origin = "Celery beat" if is_from_beat else "code"
     attempt = latest_attempt_of_schedule(broker, plan, only_publishes=is_from_beat)
     next_run = plan.next.timestamp() if plan.next else None
+    obstacle = _describe_obstacle(plan.queue, snapshot)
     problem = error = ""
     if plan.problem:
         problem = format_reason(plan.problem, with_payload=may_see_payloads(user, plan.queue))
@@ -109,8 +111,8 @@ def _build_row(plan: PlannedSchedule, broker: Broker, user: Any, snapshot: Snaps
         "problem": problem,
         "latest": plan.latest.timestamp() if plan.latest else None,
         "next": next_run,
-        "overdue": is_overdue(plan),
-        "obstacle": _describe_obstacle(plan.queue, snapshot),
+        "overdue": is_overdue(plan) and obstacle != QUEUE_PAUSED,
+        "obstacle": obstacle,
         "attempt": attempt,
         "error": error,
         "may_run": may_change(user, plan.queue),

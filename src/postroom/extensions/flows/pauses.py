@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from postroom.base.policy.controls import PAUSE_DELAY, Setting
 from postroom.base.policy.key_rules import QUEUE, KeyRules
-from postroom.base.signals import Paused, Retry
+from postroom.base.signals import Paused
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.base.wire.message import Headers, Message
@@ -112,7 +112,7 @@ def may_be_paused(targets: Sequence[PauseTarget]) -> bool:
 
 
 def check(targets: Sequence[PauseTarget], event: Message, own: Sequence[PauseTarget] = ()) -> None:
-    """Raises Paused if one of the ``targets`` is paused. For one of the event's ``own``, it raises Retry without a
+    """Raises Paused if one of the ``targets`` is paused. For one of the event's ``own``, it does so without a
     delay, because the broker keeps the event until the pause ends. An event whose crashes are used up passes, because
     it only has to record its failure."""
     if h.EXHAUSTED in event.headers:
@@ -120,7 +120,7 @@ def check(targets: Sequence[PauseTarget], event: Message, own: Sequence[PauseTar
     for target in (*own, *targets):
         if retry_while_unavailable(partial(_ask, broker(), target)):
             if target in own:
-                raise Retry(f"{target} is paused", after=0)
+                raise Paused(f"{target} is paused", after=0)
             delay = min(1 + h.number(event.headers, h.RETRIES), MAX_POLL_INTERVAL)
             item = step_key_in(event).item if h.STEP in event.headers else 0
             raise Paused(f"{target} is paused", after=delay + item // ITEMS_PER_SECOND)

@@ -27,6 +27,8 @@ from postroom.operate.events.outbox import NOTHING_WAITING, OutboxState, waiting
 from postroom.operate.queue_names import known_queues, require_queue
 
 REPORT_TIMEOUT = 2.0
+PAUSED_REPORT_TIMEOUT = 0.5
+"""Seconds for the answers of consumers whose number the broker does not know, because their queue is paused."""
 """Seconds in which the consumers must answer. They run no code of the application that could delay them."""
 
 
@@ -251,24 +253,28 @@ def list_queues_in_broker(
     queue has no consumer at all, that takes ``REPORT_TIMEOUT``."""
     answers = broker.all_figures(queues, age)
     expected_consumers = {}
+    uncounted = {}
     for queue, answer in answers.items():
         figures = EMPTY_FIGURES if isinstance(answer, MissingQueue) else answer
         if not isinstance(figures, Figures):
             continue
+        if figures.paused and not broker.knows_consumers and not everyone:
+            uncounted[queue] = 0
         # A consumer that is stopping has events in hand, but is not counted.
-        if everyone or figures.consumers or figures.in_hand or (queue in starting and not figures.paused):
+        elif everyone or figures.consumers or figures.in_hand or (queue in starting and not figures.paused):
             expected_consumers[queue] = figures.consumers
     reports_by_queue: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
     report_error = ""
     try:
-        for report in broker.reports(expected_consumers, REPORT_TIMEOUT, everyone=everyone):
+        reports = broker.reports(expected_consumers, REPORT_TIMEOUT, everyone=everyone)
+        for report in reports + broker.reports(uncounted, PAUSED_REPORT_TIMEOUT, everyone=True):
             reports_by_queue[report.queue].append(report if broker.keeps_lines else report.with_limited_in_lines())
     except BrokerError as error:
         report_error = str(error)
     states = []
     for queue, answer in answers.items():
         state = _combine_with_reports(queue, answer, reports_by_queue[queue])
-        state.asked = queue in expected_consumers
+        state.asked = queue in expected_consumers or queue in uncounted
         states.append(state)
     return QueueListing(states, delayed=None, report_error=report_error)
 
@@ -284,6 +290,9 @@ def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: li
     else:
         return ListedQueue(queue, figures=None)
 
+    if figures.paused:  # RabbitMQ counts a consumer only while it takes events.
+        active_count = sum(not report.stopping for report in reports)
+        figures = structs.replace(figures, consumers=max(figures.consumers, active_count))
     if reports and figures.rate is None:
         figures = structs.replace(figures, rate=sum(report.rate for report in reports))
     figures = _correct_for_held_lines(figures, reports)

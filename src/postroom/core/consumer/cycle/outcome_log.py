@@ -88,6 +88,8 @@ class OutcomeLog:
                 self._log.needs_newer_code(delivery, failure.error, verdict.delay)
             else:
                 self._log.record_verdict(delivery, verdict)
+        elif failure.is_paused and isinstance(verdict, RescheduleVerdict):
+            self._log.paused(delivery, failure.error, failure.seconds, has_run_steps=failure.checkpointed)
         elif failure.kind is FailureKind.RETRY and isinstance(verdict, RescheduleVerdict):
             self._log.retry_requested(delivery, verdict.delay, failure.error, failure.seconds)
             if failure.is_uncounted_retry:

@@ -215,6 +215,12 @@ class ConsumerLog:
         self._record_unsuccessful(delivery, seconds, "retried", reason)
         self._write(logging.INFO, delivery, "runs again in %s: %s", _describe_delay(delay), reason)
 
+    def paused(self, delivery: Delivery, reason: str, seconds: float, *, has_run_steps: bool) -> None:
+        """Notes that a pause has postponed the event. The history gets only an attempt that has run steps."""
+        if has_run_steps and self._history is not None:
+            self._history.record([delivery], seconds, "retried", reason)
+        self._write(logging.DEBUG, delivery, "is postponed: %s", reason)
+
     def republished(self, delivery: Delivery, reason: str, traceback: str, seconds: float) -> None:
         """Records an attempt whose handler has published and logged its retry. Only a failure has a ``traceback``."""
         outcome = "failed" if traceback else "retried"

@@ -15,6 +15,7 @@ from postroom.core.consumer.recoveries.factory import Recoveries
 from postroom.core.consumer.state.in_flight import InFlightEvents
 
 from .answers import QuestionResponder
+from .pause_log import PauseLog
 from .subscriptions import Subscriptions
 
 log = logging.getLogger("postroom")
@@ -31,7 +32,8 @@ class SessionListener:
     them through ``attach``, which must be called before the session is opened.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pause_log: PauseLog) -> None:
+        self._pause_log = pause_log
         self.is_connected = True
 
     def attach(
@@ -61,6 +63,7 @@ class SessionListener:
         for name in {delivery.queue for delivery in deliveries}:
             queue = self._queues[name]
             if queue.subscription.paused:
+                self._pause_log.note(name, is_paused=False)
                 self._subscriptions.note_resumed(queue)
         self._cycle.receive(deliveries)
 
@@ -108,20 +111,20 @@ class SessionListener:
         self._recoveries.report_lost_deliveries()
 
     def on_pause(self, queue: str) -> None:
-        log.warning("%s is paused, so none of its jobs start. To resume it, run: postroom resume %s", queue, queue)
+        self._pause_log.note(queue, is_paused=True)
         self._holds.forget(self._queues[queue])
         self._subscriptions.note_paused(self._queues[queue])
         self._holds.give_back(self._queues[queue], lambda _: True)
 
     def on_hold(self, queue: str, seconds: float) -> None:
+        self._pause_log.note(queue, is_paused=False)
         self._subscriptions.note_paused(self._queues[queue])
         self._holds.reported(self._queues[queue], seconds)
 
     def on_resume(self, queue: str) -> None:
         if self._holds.forget(self._queues[queue]):
             log.info("%s is no longer held", queue)
-        else:
-            log.warning("%s is resumed", queue)
+        self._pause_log.note(queue, is_paused=False)
         self._subscriptions.note_resumed(self._queues[queue])
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:

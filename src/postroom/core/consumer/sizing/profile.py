@@ -97,6 +97,8 @@ class QueueProfile:
         succeeded = isinstance(outcome, Done)
         if isinstance(outcome, Failed) and outcome.kind not in (FailureKind.FAILED, FailureKind.RETRY):
             return
+        if isinstance(outcome, Failed) and outcome.is_paused:
+            return
         self.measurements.record_outcome(outcome, self.account.held_slots)
         if self.is_elastic:
             jobs = len(outcome.places)
