@@ -135,7 +135,7 @@ def test_a_search_that_runs_out_of_time_says_so_and_an_id_is_still_found(broker:
     broker.publish("orders", [*map(event, range(100)), last := event({"order": 7})], 0, TIMEOUT)
     result = search_events(broker, SearchQuery("7", states=("ready",)), 9, 0)
     assert (result.hits, result.timed_out) == ([], True)
-    assert result.gaps == ["Only the first 0 of the 101 ready jobs of orders were searched."]
+    assert result.gaps == ["The ready jobs of orders were not searched: the time ran out."]
     now = event_story(broker, "orders", last.id, 0).now
     assert now is not None
     assert now.state == "ready"

@@ -2,10 +2,12 @@
 
 import random
 import time
+from collections import Counter
 from contextlib import closing
 
 import pytest
 
+from postroom import Queue
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import EventState
@@ -36,6 +38,23 @@ def test_a_small_queue_is_read_although_the_time_is_over(project, request):
         fill_each_state(broker, "orders")
         result = search_events(broker, SearchQuery("4711", "orders", STATES), 9, seconds=0)
     assert (result.counts, result.gaps) == (dict.fromkeys(STATES, 1), [])
+
+
+def test_the_delayed_jobs_of_many_queues_are_all_found_or_named_in_one_gap(project, request):
+    is_shared = project.broker.startswith("amqp")
+    with closing(connect(request.getfixturevalue("rabbit_vhost") if is_shared else project.broker)) as broker:
+        queues = [f"orders-{number}" for number in range(5)]
+        for queue in queues:
+            Queue(queue, dict)  # RabbitMQ does not list its queues.
+            broker.publish(queue, [order() for _ in range(101)], 3600, TIMEOUT)
+        query = SearchQuery("4711", states=(EventState.DELAYED,))
+        result = search_events(broker, query, 999, TIMEOUT)
+        assert Counter(hit.queue for hit in result.hits) == dict.fromkeys(queues, 101)
+        result = search_events(broker, query, 999, seconds=0)
+    assert result.timed_out
+    assert result.gaps == [
+        "The delayed jobs of orders-0, orders-1, orders-2 and 2 more queues were not searched: the time ran out."
+    ]
 
 
 @pytest.mark.postgres

@@ -267,7 +267,16 @@ class RabbitMQBroker(Broker):
         return self._request(ready_events.peek, self._reader, queue, limit)
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
-        return self._request(delayed_events.delayed, self._reader, queue)[:limit]
+        return self._request(delayed_events.delayed, self._reader, [queue])[queue][:limit]
+
+    def read_small_queues(
+        self, queues: Sequence[str], state: EventState, limit: int
+    ) -> dict[str, list[InspectedEvent]]:
+        """Reads only delayed events. All queues share the delay queues, so it reads them whole despite ``limit``."""
+        if state is not EventState.DELAYED:
+            return {}
+        delayed = self._request(delayed_events.delayed, self._reader, queues)
+        return {queue: [InspectedEvent(state, event, due) for due, event in delayed[queue]] for queue in queues}
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         return reported_unfinished(self, queue)
@@ -279,9 +288,9 @@ class RabbitMQBroker(Broker):
 
     def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         """Returns an event if it is delayed or a dead letter, else None. Ready events are not searched."""
-        delayed = self._request(delayed_events.delayed, self._reader, queue, lambda event: event.id == event_id)
-        if delayed:
-            seconds, event = delayed[0]
+        delayed = self._request(delayed_events.delayed, self._reader, [queue], lambda event: event.id == event_id)
+        if delayed[queue]:
+            seconds, event = delayed[queue][0]
             return InspectedEvent(EventState.DELAYED, event, seconds)
         has_letters = self._request(readers.count, topology.dead(queue))
         letter = self.dead_letter(queue, event_id) if has_letters else None

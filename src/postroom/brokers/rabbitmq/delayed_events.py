@@ -2,8 +2,9 @@
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -18,18 +19,22 @@ from .rotation import CarefulReader
 
 
 async def delayed(
-    connection: AMQPConnection, reader: CarefulReader, queue: str, which: Callable[[Message], bool] = lambda _: True
-) -> list[tuple[float, Message]]:
-    """Returns the delayed events that ``which`` selects, each with the seconds until it is due, soonest first."""
-    events_by_id: dict[str, tuple[float, Message]] = {}
+    connection: AMQPConnection,
+    reader: CarefulReader,
+    queues: Sequence[str],
+    which: Callable[[Message], bool] = lambda _: True,
+) -> dict[str, list[tuple[float, Message]]]:
+    """Returns, by queue, the delayed events that ``which`` selects, each with the seconds until it is due, soonest
+    first."""
+    found: dict[str, dict[str, tuple[float, Message]]] = {queue: {} for queue in queues}
 
-    def note(seconds: float, event: Message) -> SweepAction:
+    def note(queue: str, seconds: float, event: Message) -> SweepAction:
         if which(event):
-            events_by_id[event.id] = seconds, event
+            found[queue][event.id] = seconds, event
         return SweepAction.KEEP
 
-    await _visit_delayed(connection, reader, queue, note)
-    return sorted(events_by_id.values(), key=lambda seconds_and_event: seconds_and_event[0])
+    await _visit_delayed(connection, reader, {queue: partial(note, queue) for queue in queues})
+    return {queue: sorted(events.values(), key=itemgetter(0)) for queue, events in found.items()}
 
 
 async def delete_delayed(
@@ -48,7 +53,7 @@ async def delete_delayed(
         deleted += is_chosen
         return SweepAction.DROP if is_chosen else SweepAction.KEEP
 
-    await _visit_delayed(connection, reader, queue, decide, lambda: only_one and deleted > 0)
+    await _visit_delayed(connection, reader, {queue: decide}, lambda: only_one and deleted > 0)
     return deleted
 
 
@@ -84,18 +89,17 @@ async def make_due(
         # An event with another generation has run meanwhile, and waits for its next attempt.
         return SweepAction.REQUEUE if generations[event.id] == generation else SweepAction.KEEP
 
-    await _visit_delayed(connection, reader, queue, decide)
+    await _visit_delayed(connection, reader, {queue: decide})
     return sum(generation is not None for generation in generations.values())
 
 
 async def _visit_delayed(
     connection: AMQPConnection,
     reader: CarefulReader,
-    queue: str,
-    judge: Callable[[float, Message], SweepAction],
+    judges: Mapping[str, Callable[[float, Message], SweepAction]],
     is_done: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Calls ``judge`` with the seconds until each of the queue's delayed events is due, and the event, and applies
+    """Calls each queue's judge with the seconds until each of its delayed events is due, and the event, and applies
     its action, until ``is_done``. Raises Unsupported if this account may not read the delay queues.
 
     It starts at the highest delay queue, because events move down, and so may see an event twice. It visits
@@ -107,8 +111,8 @@ async def _visit_delayed(
         for event in page:
             if is_done():
                 break
-            seconds = due_in(queue, level, event)
-            action = SweepAction.KEEP if seconds is None else judge(seconds, event.message)
+            judge = judges.get(queue_in(event.key))
+            action = SweepAction.KEEP if judge is None else judge(due_in(level, event), event.message)
             actions.append(action)
             awaited_ids[level].discard(event.message.id)
             if action is SweepAction.REQUEUE:
@@ -168,12 +172,9 @@ def queue_in(key: str) -> str:
     return topology.queue_of(delays.destination(key))
 
 
-def due_in(queue: str, level: int, event: BrowsedEvent) -> int | None:
-    """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due, or None if it belongs to
-    another queue. A retry from release 0.3 or earlier lacks its due time, and gets the longest time that may be
-    left."""
-    if queue_in(event.key) != queue:
-        return None
+def due_in(level: int, event: BrowsedEvent) -> int:
+    """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due. A retry from release 0.3
+    or earlier lacks its due time, and gets the longest time that may be left."""
     moment = event.early if level < 0 else due_times.due(event.routing_key, event.properties, event.message)
     if moment is not None:
         return max(0, round(moment - time.time()))

@@ -5,7 +5,7 @@ prefetched ones. On RabbitMQ, running events are found only by id and name, and 
 """
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import Final
 
 from msgspec import Struct
@@ -31,6 +31,8 @@ SMALL_QUEUE: Final = 100
 MAX_OVERTIME: Final = 10.0
 """Seconds after the deadline at which a search gives up even those, because the broker hardly answers."""
 QUEUES_AT_ONCE: Final = 50
+_EVERY_QUEUE: Final = ""
+"""The queue of the one scan that reads RabbitMQ's delay queues, which all queues share."""
 
 
 class _QueueScan(Struct, order=True):
@@ -54,20 +56,23 @@ class QueueSearch:
         self._places = run.filter.places
         self._consumer_counts: dict[str, int] = {}
         self._held_hits: dict[EventKey, SearchHit] = {}  # Only their consumers know whether these are running.
+        self._unread_queues: defaultdict[tuple[EventState, str], list[str]] = defaultdict(list)  # by state and cause
 
     def search(self) -> None:
         scans = sorted(self._plan_scans())  # A large scan takes only the time that the small ones leave.
         if not self._run.query.event:  # An id is looked up in an index.
-            self._read_small_queues(scans)
+            self._read_small_queues([scan for scan in scans if scan.queue != _EVERY_QUEUE])
         scans = [scan for scan in scans if not scan.is_complete]
         for index, scan in enumerate(scans):
             deadline = self._run.deadline_for_share(shares=len(scans) - index)
             try:
                 self._read_events(scan, deadline)
             except PostroomError as error:
-                self._run.add_gap(f"The {scan.state} jobs of {scan.queue} were not searched: {error}")
+                self._unread_queues[scan.state, str(error)] += self._queues_of(scan)
             else:
                 self._report_unread_events(scan)
+        for (state, cause), queues in self._unread_queues.items():
+            self._run.add_gap(f"The {state} jobs of {abbreviate_queues(sorted(queues))} were not searched: {cause}")
         hides_held_events = not self._broker.shows_events
         if self._held_hits or (hides_held_events and self._places & {EventState.READY, EventState.RUNNING}):
             self._search_held_events()
@@ -82,11 +87,16 @@ class QueueSearch:
         for queue, figures in self._broker.all_figures(self._run.queues).items():
             if isinstance(figures, Figures):
                 self._consumer_counts[queue] = figures.consumers
-                sizes = self._estimate_sizes(figures, total_delayed)
+                sizes = self._estimate_sizes(figures)
                 scans += [_QueueScan(size, queue, state) for state, size in sizes.items() if size]
             elif not isinstance(figures, MissingQueue):
                 self._run.add_gap(f"The queue {queue} was not searched: {figures}")
+        if total_delayed and self._consumer_counts:
+            scans.append(_QueueScan(total_delayed, _EVERY_QUEUE, EventState.DELAYED))
         return scans
+
+    def _queues_of(self, scan: _QueueScan) -> list[str]:
+        return list(self._consumer_counts) if scan.queue == _EVERY_QUEUE else [scan.queue]
 
     def _count_searchable_delayed(self) -> int:
         """Returns the number of delayed events of all queues on RabbitMQ, which cannot count them by queue. Returns
@@ -111,7 +121,7 @@ class QueueSearch:
             return 0
         return count
 
-    def _estimate_sizes(self, figures: Figures, total_delayed: int) -> dict[EventState, int]:
+    def _estimate_sizes(self, figures: Figures) -> dict[EventState, int]:
         """Returns how many events of a queue must be read in each state. Events in hand count as ready."""
         sizes = {}
         in_hand = 0
@@ -122,7 +132,7 @@ class QueueSearch:
         elif EventState.READY in self._places or EventState.RUNNING in self._places:
             sizes[EventState.READY] = in_hand
         if EventState.DELAYED in self._places:
-            sizes[EventState.DELAYED] = total_delayed if figures.delayed is None else figures.delayed
+            sizes[EventState.DELAYED] = figures.delayed or 0
         if EventState.DEAD in self._places:
             sizes[EventState.DEAD] = figures.dead
         return sizes
@@ -136,14 +146,16 @@ class QueueSearch:
                     return
                 batch = {scan.queue: scan for scan in small_scans[start : start + QUEUES_AT_ONCE]}
                 try:
-                    events_by_queue = self._broker.read_small_queues(list(batch), state, SMALL_QUEUE)
+                    self._read_together(batch, state, SMALL_QUEUE)
                 except PostroomError:
                     return  # Each scan is then tried alone, and reports its own error.
-                for queue, events in events_by_queue.items():
-                    is_readable = self._run.query.readable(queue)
-                    for event in events:
-                        self._examine(batch[queue], event, is_readable=is_readable)
-                    batch[queue].is_complete = True
+
+    def _read_together(self, scans: dict[str, _QueueScan], state: EventState, limit: int) -> None:
+        for queue, events in self._broker.read_small_queues(list(scans), state, limit).items():
+            is_readable = self._run.query.readable(queue)
+            for event in events:
+                self._examine(queue, scans[queue], event, is_readable=is_readable)
+            scans[queue].is_complete = True
 
     def _has_time_for(self, scan: _QueueScan) -> bool:
         query = self._run.query
@@ -156,12 +168,17 @@ class QueueSearch:
 
     def _read_events(self, scan: _QueueScan, deadline: float) -> None:
         run = self._run
+        if scan.queue == _EVERY_QUEUE:
+            scan.timed_out = not self._has_time_for(scan)
+            if not scan.timed_out:
+                self._read_together(dict.fromkeys(self._queues_of(scan), scan), scan.state, MAX_DELAYED)
+            return
         is_readable = run.query.readable(scan.queue)
         only_held = scan.state is EventState.READY and EventState.READY not in run.query.states
 
         def visit(event: InspectedEvent) -> bool:
             """Returns True to end the scan."""
-            self._examine(scan, event, is_readable=is_readable)
+            self._examine(scan.queue, scan, event, is_readable=is_readable)
             if only_held and scan.events_read >= scan.size:
                 return True
             if run.is_listing and scan.events_read >= max(run.limit, MIN_READ):
@@ -177,12 +194,12 @@ class QueueSearch:
         else:
             scan.timed_out = True
 
-    def _examine(self, scan: _QueueScan, event: InspectedEvent, *, is_readable: bool) -> None:
+    def _examine(self, queue: str, scan: _QueueScan, event: InspectedEvent, *, is_readable: bool) -> None:
         if event.state is EventState.READY and EventState.READY not in self._run.query.states:
             return
         scan.events_read += 1
-        if self._run.matches(scan.queue, event.message, is_readable=is_readable):
-            self._add_event(scan.queue, event)
+        if self._run.matches(queue, event.message, is_readable=is_readable):
+            self._add_event(queue, event)
 
     def _add_event(self, queue: str, event: InspectedEvent) -> None:
         hit = event_hit(queue, event)
@@ -195,6 +212,10 @@ class QueueSearch:
         run = self._run
         if scan.has_enough:
             run.result.more.add(scan.state)
+        elif scan.timed_out and not scan.events_read:
+            self._unread_queues[scan.state, "the time ran out."] += self._queues_of(scan)
+            run.result.more.add(scan.state)
+            run.result.timed_out = True
         elif scan.timed_out:
             jobs = f"{scan.state} jobs of {scan.queue}"
             if self._broker.counts_exactly:
