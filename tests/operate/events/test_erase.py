@@ -278,8 +278,11 @@ def test_erase_mentions_the_hash_that_a_stream_gets_of_an_event_that_a_consumer_
     simulated.publish("orders", {"order": "other", "do": "gate"}, {"order": "ada-4711"})
     simulated.consumer("--queue", "orders", app="tests.apps.searched")
     simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2)
-    (left,) = erase_value(simulated.broker, Value("ada-4711"), delete=True).left
+    erasure = erase_value(simulated.broker, Value("ada-4711"), delete=True)
+    (left,) = erasure.left
     assert "keeps a hash of the value" in left
+    assert erasure.counts["search results in the history of orders"] == 1
+    assert not erase_value(simulated.broker, Value("ada-4711"), delete=True).counts
 
 
 def test_an_event_that_a_new_consumer_holds_leaves_nothing_in_the_history(simulated, monkeypatch):

@@ -296,9 +296,9 @@ class HistoryStore:
         return self._tables.marked_at(_digest(value)) if isinstance(self._tables, StreamSegments) else 0.0
 
     def explain_missing_details(self) -> str:
-        """Returns a clause that says how to have arguments and logs kept."""
+        """Returns a clause that says why arguments and logs may be missing."""
         if self.keeps_details:
-            return "the setting keep_details, or the job's own option of that name, decides what the history keeps"
+            return "either somebody has erased the data, or the setting or option keep_details did not keep it"
         return "on RabbitMQ, keep_details keeps arguments and logs only if the setting history is a PostgreSQL URL"
 
     def size(self) -> int:

@@ -5,6 +5,7 @@ or an unquoted word of an error in a consumer's memory or in ``alerts.stream``. 
 is only marked as cancelled.
 """
 
+import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -446,6 +447,9 @@ class _CoreEraser:
             left += self._history.describe_missed_parts()
             if not store.keeps_details and store.find(value=self._value.plain, limit=1):
                 left.append(f"The history in {store.where} keeps a hash of the value until it expires.")
+                since = store.erased_at(self._value.plain)
+                for attempt in store.find(value=self._value.plain, since=since, limit=sys.maxsize):
+                    self._erasure.counts[f"search results in the history of {attempt.queue}"] += 1
                 if self._delete:
                     store.mark_erased(self._value.plain)
             if store.find(id=self._value.plain, limit=1):
