@@ -172,6 +172,7 @@ def _render_results(
         "is_cut": bool(result.more) or result.counts.total() > len(result.hits),
         "gaps": result.unusual_gaps,
         "routine_gaps": [gap for gap in result.gaps if gap in result.routine_gaps],
+        "permission_gap": result.permission_gap,
         "long_search_url": long_search_url,
         "next_page_url": next_page_url,
         "actions": _build_action_links(filters, rows),

@@ -62,6 +62,7 @@ class SearchResult(Struct):
         timed_out: Whether more time would close a gap.
         cursor: Where the next page of attempts begins.
         routine_gaps: Those of the ``gaps`` that nearly every search of this kind has.
+        permission_gap: The one of the ``gaps`` that names the queues which the user may not search, if there are any.
     """
 
     hits: list[SearchHit] = []
@@ -71,6 +72,7 @@ class SearchResult(Struct):
     timed_out: bool = False
     cursor: str = ""
     routine_gaps: set[str] = set()
+    permission_gap: str = ""
 
     @property
     def unusual_gaps(self) -> list[str]:

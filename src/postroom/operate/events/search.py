@@ -61,7 +61,10 @@ def _add_gaps_of_text_search(run: SearchRun) -> None:
     hidden_queues = [queue for queue in run.queues if not is_searched(queue)]
     if hidden_queues:
         names = abbreviate_queues(hidden_queues)
-        run.add_routine_gap(f"You may not see the payloads of {names}, so only ids and names were searched there.")
+        run.result.permission_gap = (
+            f"You may not see the payloads of {names}, so only ids and names were searched there."
+        )
+        run.add_routine_gap(run.result.permission_gap)
     if run.query.any_prefix or run.result.counts.total():
         return
     if EventState.READY in run.filter.places:

@@ -5,7 +5,7 @@ import time
 
 import msgspec
 import pytest
-from checks.clients import dashboard_site, get_html, root
+from checks.clients import dashboard_site, get_html, root, staff
 from checks.sample_health import publish_metrics, set_problems
 
 from postroom import Run, flow
@@ -21,7 +21,7 @@ from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker
 from testbed.waiting import TIMEOUT, eventually
 
-__all__ = ["dashboard_site", "root"]
+__all__ = ["dashboard_site", "root", "staff"]
 
 BOX = "What is not known"
 
@@ -82,6 +82,21 @@ def test_an_update_has_the_same_links_as_the_page(root):
 
     broker().declare("orders")
     assert read_links(root.get("/queues/?live").json()["html"]) == read_links(get_html(root, "/queues/")) != []
+
+
+@pytest.mark.medium
+def test_an_empty_search_says_that_a_permission_is_missing(staff, root, record):
+    def read_answer(client):
+        return re.findall(r'<div class="empty">(.*?)</div>', get_html(client, "/queues/search/?q=ada@example.com"))[0]
+
+    assert "You may not see the payloads of" in read_answer(staff)
+    assert "You may not see" not in read_answer(root)
+
+
+@pytest.mark.medium
+def test_a_missing_payload_is_not_blamed_on_the_setting_alone(root, record):
+    record(RecordedAttempt("orders", "order-1", time.time(), 0.5, "consumed"))
+    assert "Either somebody has erased the data, or" in get_html(root, "/queues/event/orders/?id=order-1")
 
 
 @pytest.mark.medium
