@@ -12,6 +12,7 @@ from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.flow_queues import QueueRole
+from postroom.base.wire.mail import MAIL_QUEUES
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.core.queues.roles import owning_queue, role_of
 
@@ -68,6 +69,8 @@ def describe_call(
         name = f"{owner}: {name or default_name}"
     elif not name:
         name = queue.removeprefix(BEAT_PREFIX)
+    if queue in MAIL_QUEUES:
+        arguments = _summarize_mail(_split_fields(text)) or arguments
     if fields and not text:
         arguments = [*_format_kept_fields(fields), "…"]
     argument_text = None
@@ -97,6 +100,15 @@ def _parse_call(name: str, text: str, *, is_part_of_flow: bool) -> tuple[str, li
     if fields or text == "{}":
         return name, _format_keywords(fields)
     return name, [text]
+
+
+def _summarize_mail(fields: dict[str, str]) -> list[str]:
+    """Returns a mail's recipients and subject, or nothing if these are not the fields of a mail."""
+    if "message_id" not in fields:
+        return []
+    recipients = [f"to={fields[name]}" for name in ("only", "to", "cc", "bcc") if fields.get(name, "[]") != "[]"]
+    subject = [f"subject={fields['subject']}"] if "subject" in fields else []
+    return [*recipients[:1], *subject, "…"]
 
 
 def _format_arguments(fields: dict[str, str]) -> list[str]:

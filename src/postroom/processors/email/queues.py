@@ -33,19 +33,20 @@ class Mail:
 
     message_id: str
     date: str = ""
-    subject: str = ""
-    body: str = ""
-    sender: str = ""
+    # Lists read only the beginning of a payload, so the recipients and the subject come before the body.
+    only: list[str] = field(default_factory=list)
     to: list[str] = field(default_factory=list)
     cc: list[str] = field(default_factory=list)
     bcc: list[str] = field(default_factory=list)
+    subject: str = ""
+    body: str = ""
+    sender: str = ""
     reply_to: list[str] = field(default_factory=list)
     headers: dict[str, str] = field(default_factory=dict)
     alternatives: list[tuple[str, str]] = field(default_factory=list)
     attachments: list[OutgoingAttachment] = field(default_factory=list)
     options: dict[str, Any] = field(default_factory=dict)
     whole: bytes = b""
-    only: list[str] = field(default_factory=list)
     stored: int | None = None
     typed: dict[str, Any] = field(default_factory=dict)
     mailer: str = ""
