@@ -2,8 +2,10 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,6 +18,7 @@ from postroom import (
     event_status,
     flow,
     idempotency_key,
+    job,
     list_flows,
     notify_flow,
     queue_json_publish,
@@ -118,6 +121,66 @@ def test_details_show_the_finished_steps_and_the_current_wait(postroom: Room) ->
     assert parts.outcome == "3 of 3, 1 failed: LookupError: no part 2"
     assert steps(event)["pack#2"].state == "failed"
     assert steps(event)["pack#2"].outcome == "3 of 3, 1 failed: LookupError: no part 2"
+
+
+@pytest.mark.parametrize("operation", ["wait_for paid", "sleep"])
+def test_a_cancelled_wait_or_sleep_ends_with_its_cancellation(postroom: Room, operation: str) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        if operation == "sleep":
+            run.sleep(days=1)
+        run.wait_for("paid")
+
+    times = []
+
+    @job("regrets")
+    def regret() -> None:
+        began = steps(event)[operation].at
+        eventually(lambda: time.time() > began + 0.02)
+        assert cancel_event("shop", event)
+        times.extend([began + 0.01, steps(event)[operation].at, time.time()])
+
+    event = queue_json_publish("shop", "a")
+    regret.with_options(delay=60).enqueue()
+    postroom.drain()
+    earliest, cancelled, latest = times
+    assert earliest < cancelled <= latest
+    assert found(event).state == "cancelled"
+    assert (steps(event)[operation].state, steps(event)[operation].at) == ("cancelled", cancelled)
+
+
+def test_a_wait_that_has_timed_out_ends_at_its_deadline(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        with suppress(TimeoutError):
+            run.wait_for("paid", timeout=3600)
+
+    event = queue_json_publish("shop", "a")
+    postroom.drain(timeouts=False)
+    deadline = found(event).until
+    postroom.drain()
+    assert steps(event)["wait_for paid"].at == deadline
+
+
+def test_a_flow_that_ends_while_it_is_inspected_is_shown_as_ended(
+    postroom: Room, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        run.wait_for("paid")
+
+    def find_and_let_run(*arguments: Any) -> Flow | None:
+        earlier = flows.find_flow(*arguments)
+        postroom.drain()
+        return earlier
+
+    event = queue_json_publish("shop", "a")
+    postroom.drain()
+    assert cancel_event("shop", event)
+    monkeypatch.setattr("postroom.operate.events.flow_details.find_flow", find_and_let_run)
+    details = inspect_flow(broker(), "shop", event)
+    assert details is not None
+    assert (details.flow.state, [step.name for step in details.steps]) == ("cancelled", ["wait_for paid"])
 
 
 def test_a_cancelled_flow_is_shown_until_it_has_compensated(postroom: Room) -> None:

@@ -21,11 +21,14 @@ from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.dead import choose_dead_letters, error_group_id, requeue_dead_letters
 from postroom.operate.events.flow_details import (
+    FLOW_IS_EXECUTING,
+    NOT_RECORDED,
     FlowDetails,
     FlowStep,
     inspect_flow,
 )
 from postroom.operate.events.flows import (
+    FLOW_IS_RESUMING,
     Flow,
     find_flow,
     rewind_to_step,
@@ -42,7 +45,10 @@ from .monitor import get_monitor
 from .page import format_reason, may_see_payloads, page, record_action, render_page
 
 HISTORY_DELAY: Final = 30.0
-"""Seconds after a flow's end for which its page waits for the history to have its steps."""
+"""Seconds after a flow's end for which its page updates itself until the history has its steps."""
+HISTORY_TIMEOUT: Final = 3.0
+"""Seconds after a flow's end for which a request waits for that. Workers write to the history each second."""
+POLL_INTERVAL: Final = 0.2
 MIN_BAR_WIDTH: Final = 0.5
 """The width of the shortest step in the timeline, in percent."""
 NOT_FOUND_MESSAGE: Final = (
@@ -139,7 +145,7 @@ def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str 
         "rerun_url": "",
     }
     try:
-        details = inspect_flow(broker, queue, id_prefix)
+        details = _await_details(broker, queue, id_prefix)
     except BrokerError:
         raise
     except PostroomError as error:  # Several ids have this prefix.
@@ -158,6 +164,19 @@ def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str 
         context["rerun_url"] = build_rerun_url(request.user, read_story(request, queue, details.flow.id))
     context |= _build_flow_context(details)
     return render_page(request, "flow", str(details.describe_call(with_payload=with_payload)), context, queue)
+
+
+def _await_details(broker: Broker, queue: str, id_prefix: str) -> FlowDetails | None:
+    """Inspects a flow. One that has just ended has deleted its steps and its payload, so this waits until the history
+    has them. That is usual after an action, which often makes a flow end."""
+    deadline = time.monotonic() + HISTORY_TIMEOUT
+    details = inspect_flow(broker, queue, id_prefix)
+    while details is not None and details.gap == NOT_RECORDED:
+        if (details.flow.age or 0.0) > HISTORY_TIMEOUT or time.monotonic() > deadline:
+            break
+        time.sleep(POLL_INTERVAL)
+        details = inspect_flow(broker, queue, details.flow.id)
+    return details
 
 
 def redact_flow(flow: Flow) -> Flow:
@@ -193,7 +212,7 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     failed_steps = details.failed_steps if flow.state == "done" else []
     if flow.state == "dead":
         level = "critical"
-    elif failed_steps or flow.pause or (event and event.error):
+    elif failed_steps or flow.pause or flow.cancelling or (event and event.error):
         level = "warning"
     else:
         level = "ok"
@@ -205,11 +224,19 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     )
     is_between_events = flow.state == "running" and event is None
     awaits_news = (bool(details.gap) or lacks_times or is_between_events) and (flow.age or 0.0) < HISTORY_DELAY
+    situation = details.situation
+    if flow.cancelling and situation in (FLOW_IS_RESUMING, FLOW_IS_EXECUTING):
+        situation = "it will run once more to undo its work"
+    elif situation == FLOW_IS_EXECUTING:  # The state says that already.
+        situation = ""
+    may_notify = bool(flow.notification) and has_flow(flow.queue)
+    may_cancel = (is_suspended or is_delayed) and not flow.cancelling
+    has_event_action = event is not None and event.state in ("dead", "delayed", "running")
     return {
         "live": True,
         "flow": flow,
         "level": level,
-        "situation": details.situation,
+        "situation": situation,
         "failed_steps": failed_steps,
         "gap": details.gap,
         "published": details.published,
@@ -225,8 +252,9 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
         "checkpoints": details.checkpoints,
         "event": event,
         "traceback": safe_lines(event.traceback.rstrip()) if event else "",
-        "may_notify": bool(flow.notification) and has_flow(flow.queue),
-        "may_cancel": (is_suspended or is_delayed) and not flow.cancelling,
+        "may_notify": may_notify,
+        "may_cancel": may_cancel,
+        "has_actions": has_event_action or may_notify or may_cancel or bool(details.checkpoints),
         # Looking for an event that no consumer has can take long, so the page does not repeat that without need.
         "needs_updates": is_suspended or is_active or awaits_news,
     }

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from postroom.base.formatting import truncate
 from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.message import time_in_id
 from postroom.base.wire.step_key import UNNAMED, item_prefix, reported_name
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.extend import current
@@ -128,7 +129,8 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
         else:
             step = _step(row)
         if row.step == record.cancelled_at:
-            step = structs.replace(step, state="cancelled", at=row.at, until=None, error="", traceback="")
+            ended = max(row.at, time_in_id(record.cancellation) or 0.0)
+            step = structs.replace(step, state="cancelled", at=ended, until=None, error="", traceback="")
         if base_name(row.step) in UNNAMED:
             location = source_in(row.source).location
             if parse_identity(location).has_module:

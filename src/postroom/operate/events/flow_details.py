@@ -30,6 +30,7 @@ from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS, failed_step
 from postroom.extensions.results.flow_rows import require_flow_rows
 from postroom.extensions.results.outcomes import stored_outcome
 from postroom.extensions.results.results import ResultRow
+from postroom.extensions.results.states import ENDED
 
 from .calls import DisplayedCall, describe_call
 from .flows import (
@@ -50,7 +51,8 @@ CLOCK_TOLERANCE: Final = 1.0
 MAX_SLOWEST: Final = 5
 """How many of the slowest items of a parallel step are listed."""
 
-_NOT_RECORDED: Final = (
+FLOW_IS_EXECUTING: Final = "it runs"
+NOT_RECORDED: Final = (
     "The history does not have its steps. They appear a few seconds after the end, unless the history is turned "
     "off, has a gap or does not reach back that far."
 )
@@ -157,7 +159,7 @@ class FlowEvent(Struct, frozen=True):
             case EventState.DEAD:
                 return error
             case EventState.RUNNING:
-                return f"it runs: {format_progress(self.progress)}" if self.progress else "it runs"
+                return f"it runs: {format_progress(self.progress)}" if self.progress else FLOW_IS_EXECUTING
             case EventState.DELAYED:
                 if error:
                     return f"next attempt in {format_duration(self.due)}, after {error}"
@@ -239,7 +241,10 @@ def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
         if flow.state == "running" and not flow.pause:
             flow.pause = pause_describer(broker, queue)(None)
     steps = _read_steps(broker, flow, event)
-    start_event = flow_start_event(broker, flow)
+    row = require_flow_rows(broker, queue).one(flow.id)
+    if row is not None and row.state in ENDED:  # It has ended meanwhile, which deletes its steps and its payload.
+        return inspect_flow(broker, queue, flow.id)
+    start_event = None if row is None else _decode_start_event(row)
     if start_event is None:
         return FlowDetails(flow, steps, event)
     return FlowDetails(flow, steps, event, published=start_event.published, body=start_event.body)
@@ -336,7 +341,7 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
     if final_attempt is None:
         if flow is None:
             return None
-        return FlowDetails(flow, steps=[], event=None, gap=_NOT_RECORDED, details_advice=advice)
+        return FlowDetails(flow, steps=[], event=None, gap=NOT_RECORDED, details_advice=advice)
     if flow is None:
         state: StateName = "done" if final_attempt.ending == "done" else "cancelled"
         flow = Flow(queue, flow_id, state, since=final_attempt.ended)
@@ -375,14 +380,6 @@ def _find_event(broker: Broker, queue: str, flow_id: str, *, is_dead: bool) -> F
         name=h.name_of(headers),
         step=h.step_of(headers),
     )
-
-
-def flow_start_event(broker: Broker, flow: Flow) -> Message | None:
-    """Returns the event that has started a flow. Returns None if the flow has ended, or has done no step."""
-    if flow.state not in UNFINISHED_FLOW_STATES:
-        return None
-    row = require_flow_rows(broker, flow.queue).one(flow.id)
-    return None if row is None else _decode_start_event(row)
 
 
 def flow_start_events(

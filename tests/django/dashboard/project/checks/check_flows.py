@@ -4,12 +4,14 @@ import re
 import time
 from typing import Any
 
+import pytest
 from checks.clients import dashboard_site, get_html, root, staff
 from checks.sample_jobs import failing, offered, parcel, sent
 from django.test import Client
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker
 
 __all__ = ["dashboard_site", "offered", "parcel", "root", "staff"]
@@ -68,7 +70,8 @@ def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, pa
     assert "1 waiting flow<" in get_html(root, "/queues/queue/parcels/")
     answer = root.post(PAGE, {"flow": parcel, "do": "cancel"}, follow=True).content.decode()
     assert "The flow was cancelled." in answer
-    assert "will run once more to undo" in answer
+    assert re.search(r'"verdict warning"[^>]*>Cancelling: it will run once more to undo', answer)
+    assert answer.count("once more") == 1
     assert "Notify" not in answer
     assert 'value="cancel"' not in answer
     postroom.drain()
@@ -76,6 +79,31 @@ def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, pa
     assert "has changed. Reload its page" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
     assert "No flow is in progress" in get_html(root, "/queues/queue/parcels/flows/")
     assert "There is no flow" in get_html(root, f"{PAGE}nobody")
+
+
+def test_a_flow_that_has_just_ended_keeps_its_steps(
+    root: Client, postroom: Any, parcel: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root.post(PAGE, {"flow": parcel, "do": "cancel"})
+    postroom.drain()
+    store_type = type(store_of(broker()))
+    find = store_type.find
+    written_at = time.monotonic() + 0.3  # A worker writes to the history a moment after the end.
+
+    def find_once_written(*arguments: Any, **filters: Any) -> list[Any]:
+        return find(*arguments, **filters) if time.monotonic() > written_at else []
+
+    monkeypatch.setattr(store_type, "find", find_once_written)
+    page = get_html(root, f"{PAGE}parcel/7%268")
+    assert "<strong>wait_for &lt;i&gt;address</strong>" in page
+    assert "Enqueued" in page
+
+
+def test_a_flow_without_an_action_has_no_card_for_actions(root: Client, postroom: Any) -> None:
+    broker().publish("parcels", [Message("parcel-9", b'"eve"', {}, time.time())], 0, 30)
+    page = get_html(root, f"{PAGE}parcel-9")
+    assert "waits for a worker" in page
+    assert 'id="actions"' not in page
 
 
 def test_a_flow_whose_step_has_failed_is_tried_again_now(root: Client, postroom: Any, parcel: str) -> None:
