@@ -113,7 +113,9 @@ def test_nothing_starts_once_a_pause_has_returned(bank: Bank, name: str) -> None
         eventually(lambda: len(bank.started(name)) > 20, worker)
         bank.project.ok("pause", bank.queue(name))
         started = bank.started(name)
-        assert "no job is running" in bank.project.ok("pause", bank.queue(name), "--wait")
+        answer = bank.project.ok("pause", bank.queue(name), "--wait")
+        assert f"no job is running in {bank.queue(name)}" in answer
+        assert ("child flows in other queues may still be running" in answer) == (name == "payouts")
         bank.enqueue("blocked", 1)
         (bank.project.folder / "release").touch()
         eventually(lambda: bank.started("blocked") == [0], worker)

@@ -7,9 +7,10 @@ enqueue jobs. The pause lasts across restarts. The warning about a forgotten pau
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
-from postroom.base.formatting import format_duration, pluralize
+from postroom.base.formatting import format_duration, format_names, pluralize
 from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import safe, show
+from postroom.base.wire.flow_queues import steps_queue
 from postroom.errors import PostroomError
 
 from .app_and_broker import broker_for, broker_with_queue
@@ -26,7 +27,7 @@ WAIT_TIMEOUT: Final = 300
 
 def add_arguments(parser: Any) -> None:
     add_target(parser, all_help="all queues, also those that are declared later")
-    parser.add_argument("--wait", action="store_true", help="return only when no job runs")
+    parser.add_argument("--wait", action="store_true", help="return only when no job runs in the paused queues")
     parser.add_argument(
         "--timeout",
         metavar="SECONDS",
@@ -65,6 +66,12 @@ def run(args: Any) -> None:
     sys.stdout.flush()
     timeout = (args.timeout or WAIT_TIMEOUT) if args.wait else None
     _show_activity(watch.wait(timeout), timeout)
+    if args.wait:
+        show("no job is running" if args.all else f"no job is running in {format_names(queues)}")
+        if any(steps_queue(queue) in queues for queue in queues):
+            show(
+                "a flow's jobs and child flows in other queues may still be running; --all --wait waits for them too"
+            )
 
 
 def _show_activity(activity: "Activity", timeout: float | None) -> None:
@@ -84,4 +91,3 @@ def _show_activity(activity: "Activity", timeout: float | None) -> None:
     if activity.busy or activity.unknown:
         state = "are still running" if activity.busy else "may still be running"
         raise PostroomError(f"jobs {state} after {format_duration(timeout)}. The pause stays in force")
-    show("no job is running")

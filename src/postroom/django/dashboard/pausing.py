@@ -44,7 +44,7 @@ def pause_all(request: HttpRequest) -> HttpResponse:
             monitor.pause_of_all.forget()
         return redirect("postroom:pause_all")
     description = pauses.describe_pause_of_all(broker)
-    context: dict[str, Any] = {"live": True, "pause_of_all": description, "is_allowed": is_allowed}
+    context: dict[str, Any] = {"live": True, "pause_of_all": description, "is_allowed": is_allowed, "activity": None}
     if description:
         activity = pauses.PauseWatch(broker, [ALL_QUEUES]).wait(idle_timeout=0)
         states = [ListedQueue(report.queue, None, reports=[report]) for report in activity.busy]
