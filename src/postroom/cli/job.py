@@ -74,7 +74,7 @@ def _fields(story: EventStory) -> dict[str, Any]:
                 for name, value in structs.asdict(attempt).items()
                 if name not in ("payload", "timeline", "final")
             }
-            for attempt in story.attempts
+            for attempt in story.listed_attempts
         ],
         "parent": dict(zip(("queue", "id"), story.parent, strict=True)) if story.parent[0] else None,
         "children": list(map(hit_fields, story.children.hits)),
@@ -113,7 +113,7 @@ def _format_story(story: EventStory) -> str:
     lines += section("payload", payload)
     lines += section("result", format_payload(story.result, indent=2) if story.result else "")
     lines += section("end of the output" if story.output.is_partial else "output", safe_lines(story.output.text))
-    for attempt in story.attempts:
+    for attempt in story.listed_attempts:
         lines += _format_attempt(attempt)
     lines += section("log of the running attempt", safe_lines("\n".join(map(_format_line, story.running_log))))
     if story.held and story.held.execution:

@@ -118,6 +118,7 @@ def test_a_double_click_cancels_one_job_although_the_page_reloads_between_the_cl
     page.get_by_role("button", name="Run 1 job now").dblclick()
     expect(page.locator("#last-action")).to_have_text("1 job set to run now. Show the job")
     assert actions(stage, "remind") == ["cancel", "retry"]
+    assert audit_entries(stage.broker, 1, "remind")[0].what == "made 1 job of remind due"
 
 
 def test_an_update_does_not_make_a_form_a_new_one(dashboard, page):
@@ -149,6 +150,7 @@ def test_an_edited_dead_letter_and_its_replacement_are_linked(stage, dashboard, 
     page.goto(old_url)
     expect(page.locator("#state .badge")).to_have_text("cancelled")
     expect(page.get_by_role("link", name="Run again")).to_have_count(0)
+    expect(page.locator("#attempts li strong")).to_have_text(["Attempt 1: dead"])
     page.locator("#replaced a").click()
     page.wait_for_url(new_url)
 

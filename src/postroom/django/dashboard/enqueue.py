@@ -166,8 +166,8 @@ class EnqueueForm:
                 self._problems[field.name] = field.describe_absence()
         self._problems |= self._signature.find_problems(typed_arguments)
         if self._problems:
-            names = [field.name for field in self._fields if field.name in self._problems]
-            raise WrongPayload(f"correct {', '.join(names)}")
+            names = [f"“{field.name}”" for field in self._fields if field.name in self._problems]
+            raise WrongPayload(f"correct the {'field' if len(names) == 1 else 'fields'} {' and '.join(names)}")
         return self._signature.to_payload(repeated_arguments | typed_arguments)
 
     def _repeats_task_argument(self, field: ArgumentField, text: str) -> bool:

@@ -171,7 +171,7 @@ def _build_log_rows(lines: list[LogLine]) -> list[tuple[str, str]]:
 
 def _build_attempt_rows(story: EventStory, *, with_payload: bool, with_replies: bool) -> list[dict[str, Any]]:
     rows = []
-    for attempt in story.attempts:
+    for attempt in story.listed_attempts:
         row = {
             "attempt": attempt.attempt,
             "outcome": attempt.outcome,

@@ -101,8 +101,9 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
     """Applies an action to the events whose fingerprints were posted, and redirects to the search. After
     ``LONG_TIMEOUT`` it redirects anyway, and the work continues in the background."""
     monitor = get_monitor()
-    past_tense = SEARCH_ACTIONS[name].done
-    outcome = RUN_NOW.done if "runs_now" in request.POST else past_tense
+    runs_now = "runs_now" in request.POST
+    outcome = RUN_NOW.done if runs_now else SEARCH_ACTIONS[name].done
+    audit_text = "made {} due" if runs_now else outcome + " {}"
     marks_by_queue = {}
     for entry in request.POST.get("marks", "").split():
         queue, _, encoded_marks = entry.rpartition(":")
@@ -119,12 +120,12 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
             try:
                 changed_count = apply_action(monitor.broker, name, queue, marks)
             except PostroomError as error:  # perhaps nobody waits for the answer any more
-                record_action(request, name, queue, f"{past_tense} jobs of {scope}, but not all: {error}")
+                record_action(request, name, queue, audit_text.format(f"jobs of {scope}") + f", but not all: {error}")
                 raise
             finally:
                 monitor.forget(queue)
                 connections.close_all()  # This thread may have opened one to change flows.
-            record_action(request, name, queue, f"{past_tense} {pluralize(changed_count, 'job')} of {scope}")
+            record_action(request, name, queue, audit_text.format(f"{pluralize(changed_count, 'job')} of {scope}"))
             total += changed_count
         return total
 

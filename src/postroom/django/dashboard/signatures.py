@@ -89,7 +89,10 @@ class ArgumentField:
         except InvalidTimeRange as error:
             raise WrongPayload(str(error)) from None
         except (ValueError, OverflowError, OSError):
-            pass  # The decoder says what it expects.
+            if self.is_datetime:  # The decoder would suggest a stricter form than the form's help does.
+                raise WrongPayload(
+                    f"the argument {self.name} must be a date and time such as 2027-01-31 09:00"
+                ) from None
         return text
 
     def format(self, value: Any) -> str:

@@ -24,6 +24,7 @@ from postroom.operate.queue_names import known_queues
 
 from .abbreviations import abbreviates
 from .calls import DisplayedCall, describe_call
+from .dead import find_replacement
 from .held import ask_for_details
 from .hits import SearchHit, event_hit, finished_hit
 from .output import OutputTail, read_output
@@ -84,6 +85,11 @@ class EventStory(Struct):
     @property
     def unusual_gaps(self) -> list[str]:
         return [gap for gap in self.gaps if gap not in self.routine_gaps]
+
+    @property
+    def listed_attempts(self) -> list[RecordedAttempt]:
+        """Its attempts without the record that an edited job has replaced it."""
+        return self.attempts[:-1] if find_replacement(self.attempts) else self.attempts
 
     @property
     def running_log(self) -> list[LogLine]:

@@ -390,6 +390,16 @@ def test_a_field_takes_what_people_type(postroom, root, settings, annotation, te
     assert [json.loads(message.body) for message in broker().peek("note", 9)] == [{"value": expected}]
 
 
+def test_a_wrong_time_is_answered_with_the_example_of_the_help(root):
+    @job("note")
+    def note(count: int, when: datetime):
+        pass
+
+    html = submit(root, "/queues/enqueue/note/", count="x", when="soon").content.decode()
+    assert "correct the fields “count” and “when”" in html
+    assert "must be a date and time such as 2027-01-31 09:00" in html
+
+
 def test_a_time_that_the_clocks_repeat_is_refused(root, settings):
     settings.TIME_ZONE = "Europe/Berlin"
 
