@@ -454,7 +454,8 @@ class _MetricsSummary:
         stopped = record.stopped
         previous = self.sightings.pop(consumer, None)
         if previous is not None:
-            queues = queues or previous.queues
+            if not record.backlog:  # Such a record, like that of a shutdown, does not name the idle queues.
+                queues = tuple({*queues, *previous.queues})
             if stopped is None:  # The record of cut-off events may follow the last one.
                 stopped = previous.stopped
         self.sightings[consumer] = Sighting(

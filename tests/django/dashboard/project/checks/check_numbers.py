@@ -79,6 +79,8 @@ def test_a_flow_is_one_row_that_counts_flows(staff: Client, offered: str) -> Non
     assert not read_row(staff, "offers.steps")
     assert not read_row(staff, "offers.signals")
     assert ">4 succeeded" in get_html(staff, "/queues/")
+    for path in ("/queues/", "/queues/queue/offers/"):
+        assert "last hour's numbers are updated each minute" in get_html(staff, path)
 
 
 def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:

@@ -25,7 +25,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.segments import GapRow
-from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.recording.metrics_records import METRICS, BacklogSample, Counts, MetricsRecord
 from postroom.core.consumer.schedules.schedule_publisher import (
     ScheduleRecord,
     ScheduleRecordKind,
@@ -156,12 +156,13 @@ def test_consumers_show_their_memory_release_and_events(
         )
 
     reports = [report("orders", 40, "in order\x1b"), report("email", 50, "in send"), report("parcels", 5, "")]
-    monkeypatch.setattr(type(broker()), "reports", lambda *_, **__: reports)
+    monkeypatch.setattr(type(broker()), "reports", lambda *_, everyone=False: [] if everyone else reports)
     page = get_html(root, "/queues/consumers/")
     for shown in ("web-1", ">v7<", "<summary>120 MB", "+3 MB a minute", "in order\\x1b", "1 of 4: ada@example.com"):
         assert shown in page
     assert re.findall(r'name="stop" value="of-(\w+)"', page) == ["email", "orders", "parcels"]
     assert page.count("too long") == 2
+    assert "Attempts and failures are updated each minute" in page
     assert re.findall(r"payload of (\w+)", page) == ["orders", "parcels"]
     assert "in send" not in page  # nobody sees the payloads of mails
     page = get_html(staff, "/queues/consumers/")
@@ -184,6 +185,16 @@ def test_a_worker_that_has_died_is_remembered(staff: Client, monkeypatch: pytest
     rows = re.findall(r"web-1 <span[^>]*>(\w+)</span><small>pid (\d+)", former)
     assert rows == [("lost", "4002"), ("lost", "4001"), ("stopped", "4003")]
     assert "2 h" in former
+
+
+def test_a_stopped_worker_keeps_its_idle_queues(staff: Client) -> None:
+    backlog = dict.fromkeys(["orders", "refunds"], BacklogSample())
+    running = MetricsRecord("web-1", 4001, time.time(), {}, backlog=backlog, stopped=False)
+    stopped = MetricsRecord("web-1", 4001, time.time(), {"orders": Counts(1)}, stopped=True)
+    for record in (running, stopped):
+        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, TIMEOUT)
+    assert get_monitor().metrics.wait(TIMEOUT)
+    assert "orders, refunds" in get_html(staff, "/queues/consumers/").partition("Former workers")[2]
 
 
 def test_the_overview_shows_a_whole_error_to_those_who_may_see_payloads(root: Client, staff: Client) -> None:

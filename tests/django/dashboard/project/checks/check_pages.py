@@ -105,7 +105,10 @@ def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
 
     def has_the_live_part() -> bool:
         """The charts move on when a minute begins between the two answers."""
-        return without_times(staff.get("/queues/?live").json()["html"]) in without_times(get_html(staff, "/queues/"))
+        update = staff.get("/queues/?live").json()["html"]
+        banner, _, live_part = without_times(update).partition("</p>")  # The banner stands outside the live part.
+        html = without_times(get_html(staff, "/queues/"))
+        return banner.strip() in html and live_part.strip() in html
 
     eventually(has_the_live_part)
 
