@@ -3,8 +3,9 @@
 import json
 import os
 import signal
+import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
@@ -98,6 +99,18 @@ class Bank:
             process.terminate()
             process.communicate(timeout=TIMEOUT)
 
+    @contextmanager
+    def frozen(self, worker: Process) -> Iterator[None]:
+        with ExitStack() as stack:
+            if self.project.broker.startswith("sqlite"):  # The worker must not freeze while it holds the lock.
+                database = sqlite3.connect(self.project.folder / "postroom.db", timeout=TIMEOUT)
+                stack.enter_context(closing(database)).execute("BEGIN IMMEDIATE")
+            os.kill(worker.pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(worker.pid, signal.SIGCONT)
+
 
 @pytest.fixture
 def bank(project: Project) -> Iterator[Bank]:
@@ -144,7 +157,9 @@ def test_a_maintenance_window(bank: Bank) -> None:
     assert problems.count("Everything was paused") == 1
     assert "a migration" in problems
     assert "No worker" not in problems
-    assert project.command("worker", "--until-empty").status == 1
+    result = project.command("worker", "--until-empty")
+    assert result.status == 1
+    assert "has ready jobs; to resume: postroom resume --all" in result.err
     assert bank.started("quick") == []
     assert f"{bank.queue('ordered')} is still paused" in project.ok("resume", "--all")
     assert bank.paused() == {"ordered"}
@@ -157,15 +172,23 @@ def test_a_frozen_worker_is_unknown_and_never_idle(bank: Bank) -> None:
     bank.enqueue("quick", 1)
     with bank.worker() as worker:
         eventually(lambda: bank.started("quick") == [0], worker)
-        os.kill(worker.pid, signal.SIGSTOP)
-        try:
+        with bank.frozen(worker):
             result = bank.project.command("pause", "--all", "--wait", "--timeout", "1")
-        finally:
-            os.kill(worker.pid, signal.SIGCONT)
         assert result.status == 1
         assert "unknown: a worker of" in result.err
         assert "no job is running" not in result.out
         assert "no job is running" in bank.project.ok("pause", "--all", "--wait")
+
+
+def test_a_pause_that_is_not_confirmed_fails(bank: Bank) -> None:
+    bank.enqueue("quick", 1)
+    with bank.worker() as worker:
+        eventually(lambda: bank.started("quick") == [0], worker)
+        with bank.frozen(worker):
+            result = bank.project.command("pause", bank.queue("quick"))
+    assert result.status == 1
+    assert "The pause stays in force" in result.err
+    assert bank.paused() == {"quick"}
 
 
 def test_a_second_pause_keeps_the_first(project: Project) -> None:

@@ -75,12 +75,15 @@ def run(args: Any) -> None:
 
 
 def _show_activity(activity: "Activity", timeout: float | None) -> None:
-    """Says what still runs. Raises PostroomError if the command has waited in vain for ``timeout`` seconds."""
+    """Says what still runs. Raises PostroomError if a worker has not confirmed the pause, or if the command has
+    waited in vain for ``timeout`` seconds."""
     for doubt in activity.unknown:
         show(safe(f"unknown: {doubt}"), file=sys.stderr)
     if timeout is None:
         if activity.busy:
             show(f"still running: {pluralize(sum(report.started for report in activity.busy))}")
+        if activity.unknown:
+            raise PostroomError("the pause is not confirmed, so jobs may still start. The pause stays in force")
         return
     for report in activity.busy:
         for job in report.running:

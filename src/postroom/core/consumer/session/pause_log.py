@@ -40,7 +40,7 @@ class PauseLog:
     async def _log_changes(self) -> None:
         names = self._paused - {steps_queue(queue) for queue in self._paused}  # They resume with their flow.
         with suppress(BrokerError):  # The session reports an outage.
-            if names and await asyncio.wrap_future(in_background(partial(self._broker.is_paused, ALL_QUEUES))):
+            if names and await self._are_all_paused():
                 names = {ALL_QUEUES}
         for name in sorted(self._logged - names - self._paused):
             log.warning("%s", "the pause of all queues has ended" if name == ALL_QUEUES else f"{name} is resumed")
@@ -51,3 +51,6 @@ class PauseLog:
                 text = "%s is paused, so none of its jobs start. To resume it, run: postroom resume %s"
                 log.warning(text, name, name)
         self._logged = names
+
+    async def _are_all_paused(self) -> bool:
+        return await asyncio.wrap_future(in_background(partial(self._broker.is_paused, ALL_QUEUES)))
