@@ -15,8 +15,8 @@ from playwright.sync_api import Browser, Page, expect
 from postroom.base.wire.message import new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
+from tests.examples.browsing import say, sign_in, sign_in_on
 from tests.examples.conftest import CHAT, Run
-from tests.examples.test_chat_live import say, sign_in, sign_in_on
 
 RECORDS_WHO_LEAVES = """window.left = [];
   document.addEventListener("live:event", ({ detail }) => left.push(...(detail.offline ?? [])));

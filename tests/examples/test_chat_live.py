@@ -13,6 +13,7 @@ from postroom.brokers.connect import connect
 from testbed.push_services import PushServices
 from testbed.rabbit import free_ports
 from testbed.waiting import TIMEOUT, eventually
+from tests.examples.browsing import say, sign_in
 from tests.examples.conftest import Run
 
 expect.set_options(timeout=TIMEOUT * 1000)
@@ -27,27 +28,6 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     assert run.process.returncode == 0
     assert run.processes() == {}
     assert list(run.tmp.glob("chat-*")) == []
-
-
-def sign_in(browser: Browser, url: str, email: str, **options: object) -> Page:
-    page = browser.new_context(**options).new_page()  # type: ignore[arg-type]
-    return sign_in_on(page, url, email)
-
-
-def sign_in_on(page: Page, url: str, email: str) -> Page:
-    page.set_default_timeout(TIMEOUT * 1000)
-    page.goto(f"{url}sign-in/")
-    page.fill("[name=username]", email)
-    page.fill("[name=password]", "let-me-in-please")
-    page.click("main button")
-    page.wait_for_url(lambda address: "sign-in" not in address)
-    return page
-
-
-def say(page: Page, text: str) -> None:
-    page.fill("#text", text)
-    page.wait_for_load_state()  # Until the page's script has run, Enter begins a new line.
-    page.press("#text", "Enter")
 
 
 def test_two_browsers_talk_and_one_shows_what_it_missed_while_offline(chat: Run, browser: Browser) -> None:

@@ -1,38 +1,17 @@
 """What is known about a job while it waits, runs and ends, on every broker, and what it costs to watch it."""
 
 import json
-import uuid
 from unittest.mock import Mock
 
 import pytest
 
 from postroom.cli.main import main
-from postroom.core.runtime.runtime import override
 from postroom.operate.events.follow import StoryFollower
 from testbed.waiting import TIMEOUT
-from tests.core.consumer.stage import Stage
 
 pytestmark = pytest.mark.slow
 
 APP = "tests.apps.warehouse"
-
-
-@pytest.fixture(params=["sqlite", "postgresql", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-def stage(request, tmp_path, monkeypatch):
-    name = f"follow_{uuid.uuid4().hex}"
-    url = f"sqlite:///{tmp_path}/postroom.db"
-    if request.param == "postgresql":
-        server = request.getfixturevalue("postgres_server")
-        server.create(name)
-        url = server.address(name)
-    elif request.param == "rabbitmq":
-        url = request.getfixturevalue("rabbit_node").add_vhost(name)
-    monkeypatch.setenv("POSTROOM_BROKER", url)
-    override(broker=url)
-    stage = Stage(tmp_path, url)
-    stage.command = "worker"
-    yield stage
-    stage.end()
 
 
 def count_costly_calls(broker, follower):

@@ -21,9 +21,6 @@ from postroom.operate.events.words import hit_phase
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.queue_summary import summarize_queue
 from testbed.waiting import TIMEOUT
-from tests.operate.events.test_follow import stage
-
-__all__ = ["stage"]
 
 pytestmark = pytest.mark.medium
 
