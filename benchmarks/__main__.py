@@ -11,6 +11,8 @@ from . import page
 BENCHES = {
     "regression": "compares this source with the last release, and fails on a loss beyond the noise"
     " (rows: enqueue, start, flow, sqlite, rabbitmq, postgresql)",
+    "features": "compares what options, rates, flows, large values, tests and commands cost with a baseline for each"
+    " (rows: see benchmarks/README.md)",
     "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, without options and tuned"
     " (rows: waits, brief, awaits, computes, mixed, idle)",
     "everyday": "measures how long jobs wait under mixed traffic, beside Dramatiq (rows: plain, small, large, seeds)",
@@ -75,6 +77,8 @@ def main() -> int:
     brokers = BROKERS_OF_ROWS.get((args.case, args.row), BROKERS_OF_CASES.get(args.case, ()))
     if args.case == "growth" and args.row in ("costs", *module.SIZE_ROWS):
         brokers = SQL_BROKERS
+    if args.case == "features" and args.broker:  # Without a choice, one run covers all brokers.
+        brokers = BROKERS
     held = True
     for options in parser.runs(args, module, brokers):
         result = module.run(**options)
