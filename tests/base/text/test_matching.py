@@ -1,6 +1,7 @@
 """Tests searching payloads and texts for a value."""
 
 import json
+import random
 
 import pytest
 
@@ -85,3 +86,40 @@ def test_a_payload_that_is_not_json_is_searched_as_text() -> None:
 def test_only_the_messages_of_a_traceback_are_searched() -> None:
     traceback = 'Traceback:\n  File "shop.py", line 4711, in pay\n    pay(4712)\nKeyError: 4713'
     assert [Value(each).in_traceback(traceback) for each in ("4711", "4712", "4713")] == [False, False, True]
+
+
+class PlainValue(Value):
+    """A value that tries its patterns on every text."""
+
+    def _has_clues(self, text: str) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("words", [False, True])
+def test_the_quick_test_hides_no_match(words: bool) -> None:
+    dice = random.Random(1)
+    pieces = [*'iIks7 .@+*#="\n\u0130\u0131\u0307\u017f\u212a\xdf\u4e2d', "ada", "ADA", "%40", "%2B", "id=", "0.25"]
+    matches = 0
+    for _ in range(150):
+        wanted = "".join(dice.choices(pieces, k=dice.randint(1, 3)))
+        value, plain = Value(wanted, words), PlainValue(wanted, words)
+        for _ in range(40):
+            middle = dice.choice([wanted, wanted.upper(), wanted.replace("@", "%40"), *dice.choices(pieces, k=3)])
+            text = dice.choice(pieces) + middle + dice.choice(pieces)
+            body = json.dumps({"id": text}, ensure_ascii=dice.random() < 0.3).encode()
+            expected = plain.in_text(text), plain.in_field("id", middle), plain.in_json(body)
+            assert (value.in_text(text), value.in_field("id", middle), value.in_json(body)) == expected, (
+                wanted,
+                text,
+            )
+            matches += any(expected)
+    assert matches > 1000
+
+
+@pytest.mark.parametrize("text", ["\u0130lker", "\u0131lker", "il\u212aer"])
+def test_letters_that_are_cases_of_ascii_letters_match_them(text: str) -> None:
+    assert Value("ilker").in_text(text)
+
+
+def test_a_number_is_found_although_its_json_has_no_zero() -> None:
+    assert Value("0.25").in_json(b"[25e-2]")

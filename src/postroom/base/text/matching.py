@@ -64,7 +64,9 @@ class Value:
             self.path = tuple(field_name.casefold().split("."))
         self.plain = _strip_decoration(raw_value) if words else raw_value
         self.spellings = tuple(dict.fromkeys((self.plain, _strip_quotes(raw_value), raw_value)))
-        self.clue: str = max(re.findall(r"[a-z0-9]+", self.plain.lower()), key=len, default="")
+        clues = re.findall(r"[a-z0-9]+", self.plain.lower())
+        self.clue: str = max(clues, key=len, default="")
+        self._clues = [clue for clue in clues if clue != "0"]  # JSON may have 25e-2 for 0.25.
         if words and not self.is_address:
             self._text_pattern = _compile_word(self.text)
         else:
@@ -84,7 +86,7 @@ class Value:
         return cls(text, words=True)
 
     def in_text(self, text: str) -> bool:
-        return self._text_pattern.search(text) is not None
+        return self._has_clues(text) and self._text_pattern.search(text) is not None
 
     def in_traceback(self, text: str) -> bool:
         """Returns whether the value occurs in a traceback's messages, ignoring files, line numbers and source."""
@@ -92,24 +94,34 @@ class Value:
 
     def in_field(self, name: str, text: str) -> bool:
         """Returns whether a field with this dotted name and this value matches."""
-        path = tuple(name.casefold().split("."))
-        return self.in_text(text) or self._matches_field(path, text)
+        if not self._has_clues(text):
+            return False
+        return self.in_text(text) or self._matches_field(tuple(name.casefold().split(".")), text)
 
     def in_json(self, body: bytes) -> bool:
         """Returns whether the value occurs in a JSON body's keys or values. Other bodies are searched as text."""
-        if self.clue.encode() not in body.lower() and b"\\u" not in body:
+        text = body.decode(errors="replace")
+        may_match = self._has_clues(text) and self.clue.encode() in body.lower()
+        if not may_match and "\\u" not in text:
             return False
         try:
             if self._in_data(msgspec.json.decode(body), path=()):
                 return True
             # A piece of JSON, such as '"team":7', spans several values.
-            return '"' in self.text and self.in_text(body.decode())
+            return '"' in self.text and self.in_text(text)
         except (ValueError, RecursionError):
-            return self.in_text(body.decode(errors="replace"))
+            return self.in_text(text)
 
     def removed_from(self, text: str, mark: str = "[erased]") -> str:
         """Returns the text with ``mark`` in the place of the value."""
         return self._field_pattern.sub(mark, text)
+
+    def _has_clues(self, text: str) -> bool:
+        """Returns whether the text has each word of the value, as every match does. This is far quicker than the
+        patterns, whose boundaries are tried at every character."""
+        # The patterns also take the two Turkish forms of the letter for an "i".
+        folded = text.casefold().replace("\u0131", "i").replace("i\u0307", "i")
+        return all(map(folded.__contains__, self._clues))
 
     def _in_data(self, data: Any, path: tuple[str, ...]) -> bool:
         if isinstance(data, list):
