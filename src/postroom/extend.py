@@ -11,7 +11,7 @@ To attach to the core
     ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
-    broker. ``settings_without_broker`` is for code that must work without one.
+    broker. ``settings_without_broker`` is for code that must work without one, and ``setting`` reads just one.
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
     history. ``await_on_loop`` lets a synchronous handler await something.
 To declare a queue
@@ -189,6 +189,7 @@ __all__ = [
     "running",
     "send",
     "send_messages",
+    "setting",
     "settings",
     "settings_without_broker",
     "start_waker",
@@ -292,7 +293,15 @@ if TYPE_CHECKING:
     from postroom.core.runtime.extensions import Builtin
     from postroom.core.runtime.found_jobs import DJANGO_TASKS, job_key
     from postroom.core.runtime.handler_loop import await_on_loop
-    from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings, settings_without_broker
+    from postroom.core.runtime.runtime import (
+        Runtime,
+        broker,
+        current,
+        new_broker,
+        setting,
+        settings,
+        settings_without_broker,
+    )
     from postroom.core.runtime.statements import StatementScope, StatementWatch
 else:
     __getattr__ = lazy_names(
@@ -401,6 +410,7 @@ else:
                 "broker",
                 "current",
                 "new_broker",
+                "setting",
                 "settings",
                 "settings_without_broker",
             ),

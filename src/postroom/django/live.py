@@ -22,7 +22,7 @@ from django.utils.deprecation import MiddlewareMixin
 from django.utils.module_loading import import_string
 
 from postroom.errors import PostroomError, SettingsError
-from postroom.extend import Queue, settings_without_broker
+from postroom.extend import Queue, setting
 from postroom.live.grant import (
     LEASE,
     MEDIA_TYPE,
@@ -62,7 +62,7 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
             return event_progress.answer(request, user_of(request))
         if request.path_info.startswith(scripts.PATH):
             return scripts.serve(request, request.path_info.removeprefix(scripts.PATH))
-        if settings_without_broker().live_audiences is not None:
+        if setting("live_audiences") is not None:
             request.live_position = position()  # type: ignore[attr-defined]
             if hasattr(request, "session"):
                 revoke_on_flush(request.session)
@@ -127,7 +127,7 @@ def page_options(request: Any, scope: Scope) -> dict[str, object] | None:
 
 def live_url() -> str:
     """Returns the setting LIVE_URL. A relative URL, such as ``live/``, is resolved against the site's prefix."""
-    url = settings_without_broker().live_url
+    url: str = setting("live_url")
     return url if url.startswith(("/", ":")) or "://" in url else f"{get_script_prefix()}{url}"
 
 
@@ -191,7 +191,7 @@ def user_of(request: HttpRequest) -> str:
 
 def audiences() -> Callable[..., Iterable[str]]:
     """Returns the function that the setting LIVE_AUDIENCES names. Raises SettingsError."""
-    if settings_without_broker().live_audiences is None:
+    if setting("live_audiences") is None:
         raise SettingsError(
             'set LIVE_AUDIENCES in POSTROOM, such as "shop.live.audiences": a function that gets the request and'
             " returns the names of the audiences that its user may listen to"
@@ -201,13 +201,13 @@ def audiences() -> Callable[..., Iterable[str]]:
 
 def queues() -> Callable[[HttpRequest], Iterable[Queue[Any] | str]]:
     """Returns the function that LIVE_QUEUES names. By default browsers may publish nowhere. Raises SettingsError."""
-    return (lambda _: ()) if settings_without_broker().live_queues is None else _function("live_queues")
+    return (lambda _: ()) if setting("live_queues") is None else _function("live_queues")
 
 
-def _function(setting: str) -> Callable[[HttpRequest], Iterable[Any]]:
+def _function(name: str) -> Callable[[HttpRequest], Iterable[Any]]:
     """Imports the function that this setting names. Raises SettingsError."""
-    path = getattr(settings_without_broker(), setting)
+    path = setting(name)
     try:
         return import_string(path)  # type: ignore[no-any-return]
     except (ImportError, ValueError) as error:
-        raise SettingsError(f"{setting.upper()} is {path!r}, which cannot be imported: {error}") from error
+        raise SettingsError(f"{name.upper()} is {path!r}, which cannot be imported: {error}") from error

@@ -16,7 +16,7 @@ from django.db.models.signals import m2m_changed, post_delete, post_save, pre_de
 
 from postroom.base.system.suites import in_test_environment
 from postroom.errors import PostroomError, SettingsError, Unsupported
-from postroom.extend import broker, settings_without_broker
+from postroom.extend import broker, setting
 from postroom.live.send import revoke_session, revoke_users
 
 if TYPE_CHECKING:
@@ -75,14 +75,14 @@ def revoke_on_flush(session: Any) -> None:
 
 
 def _log_in(request: "HttpRequest | None", **_: object) -> None:
-    if request is not None and hasattr(request, "session") and settings_without_broker().live_audiences is not None:
+    if request is not None and hasattr(request, "session") and setting("live_audiences") is not None:
         request.session.setdefault(SESSION, secrets.token_urlsafe(9))  # it may log in a second time
 
 
 def _log_out(request: Any, user: Any, **_: object) -> None:
     """Revokes this session's tokens and has the cookie deleted, which disconnects the browser's other tabs but not
     the user's other devices."""
-    if request is None or user is None or settings_without_broker().live_audiences is None:
+    if request is None or user is None or setting("live_audiences") is None:
         return
     request.live_logout = True
     if not hasattr(request, "session"):
@@ -94,7 +94,7 @@ def _log_out(request: Any, user: Any, **_: object) -> None:
 
 def _before_save(sender: Any, instance: Any, using: str, update_fields: frozenset[str] | None, **_: object) -> None:
     saved = _ACCESS_FIELDS if update_fields is None else _ACCESS_FIELDS & update_fields
-    if not saved or instance.pk is None or settings_without_broker().live_audiences is None:
+    if not saved or instance.pk is None or setting("live_audiences") is None:
         return
     stored = sender._base_manager.using(using).filter(pk=instance.pk).first()
     if stored is not None and any(getattr(stored, name, None) != getattr(instance, name, None) for name in saved):
@@ -125,7 +125,7 @@ def _revoke_affected(instance: Any, using: str, **_: object) -> None:
 
 
 def _revoke_on_commit(users: Iterable[object], using: str) -> None:
-    if settings_without_broker().live_audiences is not None and (ids := list(users)):
+    if setting("live_audiences") is not None and (ids := list(users)):
         transaction.on_commit(partial(_revoke, ids), using)
 
 

@@ -10,7 +10,7 @@ from django.db import connections, transaction
 from django.dispatch import receiver
 
 from postroom.errors import SettingsError
-from postroom.extend import settings_without_broker
+from postroom.extend import setting
 
 
 @receiver(setting_changed)
@@ -21,7 +21,7 @@ def _follow_settings(setting: str, **_: object) -> None:
 
 
 def _tell_publishers_if_needed() -> None:
-    if settings_without_broker().live_queues is not None:
+    if setting("live_queues") is not None:
         _tell_publishers_once()
 
 

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from postroom.base.system.annotations import signature
 from postroom.errors import PostroomError
-from postroom.extend import settings_without_broker
+from postroom.extend import setting
 
 from .page import rights
 from .token import COOKIE, binding_cookie, issue
@@ -87,7 +87,7 @@ def cookie_path(url: str) -> str:
 def from_another_host(method: str, origin: str, host: str) -> bool:
     """Returns whether an allowed page on another host asks for a token. Browsers may withhold cookies from it, so its
     token cannot be bound to one. A script on our own origin cannot pretend this: its GET has no Origin header."""
-    allowed = method == "GET" and origin in settings_without_broker().live_origins
+    allowed = method == "GET" and origin in setting("live_origins")
     return allowed and urlsplit(origin).hostname != urlsplit(f"//{host}").hostname
 
 

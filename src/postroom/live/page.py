@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 from postroom.base.system.threads import call_with_timeout, start
 from postroom.errors import PostroomError, SettingsError
-from postroom.extend import Queue, Runtime, broker, current, find_queue, settings_without_broker
+from postroom.extend import Queue, Runtime, broker, current, find_queue, setting
 
 from .send import EVENTS, audiences_with_ids
 from .token import issue
@@ -107,7 +107,7 @@ def token(
 
 def signing_secret() -> str:
     """Returns the setting live_secret. Raises SettingsError if there is none."""
-    secret = settings_without_broker().live_secret
+    secret: str | None = setting("live_secret")
     if secret is None:
         raise SettingsError("live events need the setting live_secret, which signs the tokens of browsers")
     return secret

@@ -5,7 +5,7 @@ from contextvars import Context, copy_context
 from postroom.base.settings import DJANGO
 from postroom.base.system.libraries import imported
 from postroom.core.queues import discovery
-from postroom.core.runtime.runtime import settings
+from postroom.core.runtime.runtime import setting
 
 
 def django_is_used() -> bool:
@@ -42,5 +42,5 @@ def load_handlers() -> None:
         from postroom.django.apps import import_handlers
 
         import_handlers()
-    elif settings().app != DJANGO:
+    elif setting("app") != DJANGO:
         discovery.load_configured()

@@ -22,7 +22,7 @@ from postroom.base.system.threads import sleep
 from postroom.base.system.windows import register_at_fork
 from postroom.brokers.mounts import find_location_problem
 from postroom.brokers.sqlite.sidecar_files import share
-from postroom.core.runtime.runtime import settings_without_broker
+from postroom.core.runtime.runtime import setting
 from postroom.errors import OutboxError
 
 from .heartbeat_files import HeartbeatFiles
@@ -148,7 +148,7 @@ class OutboxDatabase:
         OutboxError also if another environment uses the database. Only the first call costs anything."""
         if self.dialect.vendor != "postgresql" or self._has_checked_origin:
             return
-        environment = settings_without_broker().environment
+        environment = setting("environment")
         self.do(application_store(own_rows_since()).check(environment, refuses_others=True))
         self._has_checked_origin = True
         log_held_back(self.describe_held_back())

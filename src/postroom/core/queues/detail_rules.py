@@ -12,7 +12,7 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.secret import is_secret_type, mentions_secret
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
 from postroom.core.history.details import NO_DETAILS, DetailRule
-from postroom.core.runtime.runtime import current
+from postroom.core.runtime.runtime import setting
 
 from .assign import Assignment
 from .key_fields import key_field
@@ -58,7 +58,7 @@ def _project_level(assignment: Assignment) -> DetailLevel:
         return DetailLevel.NOTHING
     if assignment.jobs:  # A job that only newer code knows may have opted out.
         return DetailLevel.NOTHING
-    return current().configuration.detail_level()
+    return DetailLevel(setting("keep_details"))
 
 
 def _declared_keys(route: Route[Any]) -> tuple[list[str], dict[str, str]]:

@@ -23,7 +23,6 @@ from postroom.base.settings import (
     PARSERS,
     RELEASE_VARIABLES,
     SETTINGS,
-    DetailLevel,
     Settings,
     names_database,
 )
@@ -39,6 +38,7 @@ from .database import ApplicationDatabase
 
 MAX_REPLACED: Final = 8  # earlier broker locations that are remembered for child processes
 _SCRIPT_NAMES: Final = ("__main__", "__mp_main__")
+_DEFAULTS: Final = Settings()
 _versions = itertools.count()
 
 
@@ -199,9 +199,7 @@ class Configuration:
         values: dict[str, object] = {}
         sources = {"base_dir": self._configured_by}
         for name in SETTINGS:
-            value, sources[name] = self._given(name)
-            if isinstance(value, str) and name not in ("live_secret", "release"):  # Any text is valid for these.
-                check_bare(value, f"{name} from {sources[name]}")
+            value, sources[name] = self._checked(name)
             if value is not None:
                 values[name] = value
         broker, sources["broker"] = self._broker()
@@ -214,7 +212,7 @@ class Configuration:
         if not isinstance(history, bool):
             values["history"] = broker_url(as_text(history, "history"), base)
         parsed_values: dict[str, Any] = {
-            name: PARSERS[name](value, sources[name]) if name in PARSERS else str(value)
+            name: _parsed(name, value, sources[name])
             for name, value in values.items()
             if name not in ("broker", "namespace", "secrets", "publish_timeout")
         }
@@ -230,6 +228,12 @@ class Configuration:
             sources=sources,
             **parsed_values,
         )
+
+    def setting(self, name: str) -> Any:
+        """Returns one setting without the cost of reading the others. It is not for ``publish_timeout``, nor for
+        the settings that say where the broker or the history is. Raises SettingsError."""
+        value, source = self._checked(name)
+        return getattr(_DEFAULTS, name) if value is None else _parsed(name, value, source)
 
     def app(self) -> str | None:
         """Returns the setting ``app``, or None. Unlike ``settings``, it works before the application has named its
@@ -276,11 +280,6 @@ class Configuration:
         if script.name == "__main__.py":
             return script.parent.name
         return script.name or "python"
-
-    def detail_level(self) -> DetailLevel:
-        """Returns the setting ``keep_details`` without the cost of reading the others. Raises SettingsError."""
-        value, source = self._given("keep_details")
-        return DetailLevel.NOTHING if value is None else DetailLevel(PARSERS["keep_details"](value, source))
 
     def publish_timeout(self) -> float:
         """Returns the setting ``publish_timeout``, 5 seconds by default. Unlike ``settings``, it imports nothing.
@@ -483,6 +482,13 @@ class Configuration:
                 f"{project._location()}. {advice}"
             )
 
+    def _checked(self, name: str) -> tuple[object, str]:
+        """Works like ``_given``, but raises SettingsError if more than the value was pasted."""
+        value, source = self._given(name)
+        if isinstance(value, str) and name not in ("live_secret", "release"):  # Any text is valid for these.
+            check_bare(value, f"{name} from {source}")
+        return value, source
+
     def _given(self, name: str) -> tuple[object, str]:
         """Returns the value of a setting and its source. The value is None if no source has one."""
         for given, source in self._candidates(name):
@@ -504,6 +510,10 @@ class Configuration:
         if name == "release":
             for variable in RELEASE_VARIABLES:
                 yield os.environ.get(variable), f"environment ({variable})"
+
+
+def _parsed(name: str, value: object, source: str) -> Any:
+    return PARSERS[name](value, source) if name in PARSERS else str(value)
 
 
 def _cleaned(name: str, value: object) -> object:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from threading import TIMEOUT_MAX
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
 from postroom.base.system import suites
@@ -242,6 +242,11 @@ def new_broker(
 def settings() -> Settings:
     """Returns the current settings. Raises SettingsError if one of them is malformed."""
     return _current.configuration.settings()
+
+
+def setting(name: str) -> Any:
+    """Returns one setting, as ``Configuration.setting`` does."""
+    return _current.configuration.setting(name)
 
 
 def settings_without_broker() -> Settings:
