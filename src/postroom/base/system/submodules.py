@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Final
 
@@ -23,13 +24,18 @@ def import_submodule(package: str, name: str) -> None:
 def find_submodules(package: str, name: str) -> list[str]:
     """Returns the module ``name`` of an imported package, if it exists, and all modules below it, without importing
     any. It leaves out tests, ``__main__``, and names that are not identifiers, such as those of migrations."""
-    if not hasattr(sys.modules[package], "__path__"):
-        return []
+    folders = getattr(sys.modules[package], "__path__", None)
+    return [] if folders is None else list(_find(package, name, tuple(folders)))
+
+
+@cache
+def _find(package: str, name: str, folders: tuple[str, ...]) -> tuple[str, ...]:
+    """Searches only once for as long as the package has these ``folders``, because every drain of a test asks."""
     child, _, grandchild = name.partition(".")
     spec = importlib.util.find_spec(f"{package}.{child}")
     if spec is not None and grandchild:
         spec = PathFinder.find_spec(grandchild, _folders(spec))
-    return [] if spec is None else list(_walk(f"{package}.{name}", spec))
+    return () if spec is None else tuple(_walk(f"{package}.{name}", spec))
 
 
 def _walk(name: str, spec: ModuleSpec) -> Iterator[str]:
