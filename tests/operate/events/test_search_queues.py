@@ -88,3 +88,24 @@ def test_queues_that_are_read_together_are_complete_or_left_out(project):
                 browsed = []
                 broker.browse(queue, state, browsed.append)
                 assert [event.message for event in events] == [event.message for event in browsed]
+
+
+@pytest.mark.parametrize("project", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True)
+def test_the_database_skips_most_events_that_are_not_children(project):
+    parent_ids = [new_id(), 'the "Z\xfcrich" order\\7', "\u8ba2\u5355"]
+    with closing(connect(project.broker)) as broker:
+
+        def batch():
+            children = [order({h.PARENT: f"imports {parent_id}"}) for parent_id in parent_ids]
+            return [*(order() for _ in range(600)), *children, order({h.PARENT: f"imports {parent_ids[0]}-2"})]
+
+        broker.publish("orders", batch(), 0, TIMEOUT)
+        broker.publish("orders", batch(), 3600, TIMEOUT)
+        broker.add_dead("orders", batch())
+        for parent_id in parent_ids:
+            result = search_events(broker, SearchQuery(parent=parent_id, states=STATES), 9, TIMEOUT)
+            assert result.counts == dict.fromkeys(STATES, 1)
+        for state in STATES:
+            visited = []
+            broker.browse_for_children("orders", new_id(), state, visited.append)
+            assert 0 < len(visited) < 10, "a few others are visited, so that a search can keep its deadline"

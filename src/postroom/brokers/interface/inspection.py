@@ -170,6 +170,13 @@ class Inspection(DeadLetters):
         with an index of ids overrides it."""
         self.browse(queue, state, lambda event: event.message.id == event_id and visit(event))
 
+    def browse_for_children(
+        self, queue: str, parent_id: str, state: EventState, visit: Callable[[InspectedEvent], bool]
+    ) -> None:
+        """Like ``browse``, but may leave out events that the event with this id has not published. It still visits
+        some of those, so that ``visit`` can end a long scan."""
+        self.browse(queue, state, visit)
+
     def read_small_queues(
         self, queues: Sequence[str], state: EventState, limit: int
     ) -> dict[str, list[InspectedEvent]]:

@@ -14,7 +14,7 @@ import re
 from typing import Final
 
 from postroom.base.wire.reserved_names import ALL_QUEUES
-from postroom.brokers.tables.broker import EXACT, Statements
+from postroom.brokers.tables.broker import EXACT, SAMPLE_INTERVAL, Statements
 
 from .by_id import with_id, with_id_between
 from .claims import late_events
@@ -41,6 +41,11 @@ def _only(name: str) -> str:
     """Returns SQL that compares a column with ``name``. Unlike after ``=``, the planner keeps that column in an ORDER
     BY, and so has to use the index that begins with it."""
     return f"= ANY (ARRAY[{name}])"
+
+
+def _filter(text: str) -> str:
+    """Returns the condition for a page's filter, which is the parameter ``text``."""
+    return f"({text}::text = '' OR strpos(headers, {text}) > 0 OR seq % {SAMPLE_INTERVAL} = 0)"
 
 
 def _positions(queues: str) -> str:
@@ -368,6 +373,7 @@ SELECT max((SELECT max(seq) FROM postroom.events e WHERE e.lane = wanted.lane)) 
 {_POSITIONS_OF_QUEUE}, page AS MATERIALIZED (
     SELECT positions.lane, e.seq FROM positions, LATERAL (
         SELECT seq FROM postroom.events e WHERE e.lane = positions.lane AND e.seq > $2 AND e.seq <= $3
+          AND {_filter("$5")}
         ORDER BY seq LIMIT $4) e
     ORDER BY e.seq LIMIT $4
 )
@@ -382,6 +388,7 @@ ORDER BY page.seq
 SELECT due, seq, due - {NOW}, {_MESSAGE} FROM {_LANES}, LATERAL (
     SELECT * FROM postroom.delayed d
     WHERE d.lane {_only("wanted.lane")} AND (due, seq) > (coalesce($2, (SELECT {NOW})), $3) AND seq <= $4
+      AND {_filter("$6")}
     ORDER BY d.lane, due, seq LIMIT $5) d
 ORDER BY due, seq LIMIT $5
 """,  # noqa: S608
@@ -394,6 +401,7 @@ WHERE {_MAY_HAVE_TIMED} ORDER BY due, e.seq LIMIT $2
     last_dead="SELECT max(seq) FROM postroom.dead",
     next_dead=f"""
 SELECT seq, {_MESSAGE} FROM postroom.dead WHERE queue {_only("$1::text")} AND seq > $2 AND seq <= $3
+  AND {_filter("$5")}
 ORDER BY queue, seq LIMIT $4
 """,  # noqa: S608
     make_due=f"""

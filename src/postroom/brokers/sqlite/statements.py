@@ -6,7 +6,7 @@ early."""
 from typing import Final
 
 from postroom.base.wire.reserved_names import ALL_QUEUES
-from postroom.brokers.tables.broker import EXACT, Statements
+from postroom.brokers.tables.broker import EXACT, SAMPLE_INTERVAL, Statements
 
 from .deletion import EXISTING_QUEUES
 from .pauses import IS_OPEN
@@ -32,12 +32,18 @@ def _first(state: int, place: str, condition: str = "") -> str:
         ORDER BY 2, seq LIMIT ?2)"""  # noqa: S608
 
 
+def _filter(text: str) -> str:
+    """Returns the condition for a page's filter, which is the parameter ``text``."""
+    return f"({text} = '' OR instr(headers, {text}) > 0 OR seq % {SAMPLE_INTERVAL} = 0)"
+
+
 def _next(state: int, index: str) -> str:
     """Returns SQL for a page of ``Statements.next_ready``, with only the events in ``state``. ``index`` names the
     partial index of that state."""
     return f"""SELECT * FROM (
         SELECT seq, state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS}, {_MESSAGE} FROM events INDEXED BY {index}
-        WHERE state = {state} AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4)"""  # noqa: S608
+        WHERE state = {state} AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 AND {_filter("?5")}
+        ORDER BY seq LIMIT ?4)"""  # noqa: S608
 
 
 def _count(state: int, condition: str = "") -> str:
@@ -188,6 +194,7 @@ SELECT * FROM ({_next(READY, "ready")} UNION ALL {_next(BLOCKED, "blocked")}
     next_delayed=f"""
 SELECT due, seq, due - {NOW}, {_MESSAGE} FROM events
 WHERE state = {DELAYED} AND queue = {_QUEUE} AND (due, seq) > (coalesce(?2, {NOW}), ?3) AND seq <= ?4
+  AND {_filter("?6")}
 ORDER BY due, seq LIMIT ?5
 """,  # noqa: S608
     in_place=f"""
@@ -196,7 +203,8 @@ ORDER BY {TIMED_DUE} LIMIT ?2
 """,  # noqa: S608
     last_dead="SELECT max(seq) FROM dead",
     next_dead=f"""
-SELECT seq, {_MESSAGE} FROM dead WHERE queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4
+SELECT seq, {_MESSAGE} FROM dead WHERE queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 AND {_filter("?5")}
+ORDER BY seq LIMIT ?4
 """,  # noqa: S608
     # These also match the id, because the number of a deleted event may have been reused.
     make_due=f"UPDATE events SET due = {NOW}, since = {NOW} WHERE state = {DELAYED} AND seq = ? AND id = ?",  # noqa: S608

@@ -1,6 +1,7 @@
 """``TableBroker``: the administration of queues that are stored in database tables."""
 
 import math
+import re
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -42,13 +43,18 @@ DISCARD_BATCH_SIZE = 5000
 EXACT = 10_000
 """Counts up to this number are exact, and larger ones may be estimates."""
 
+SAMPLE_INTERVAL = 97
+"""A filtered page also has the rows whose numbers are multiples of this, which limits how far one statement reads. It
+is a prime, because queues may get their numbers in turns."""
+
 Stored = tuple[int, Message]
 """A message with its row's number."""
 
 
 class Statements(Struct, frozen=True, kw_only=True):
     """The SQL for one kind of database. Each description gives the parameters in parentheses, and then the result.
-    *Message* stands for the columns id, body, headers and published."""
+    *Message* stands for the columns id, body, headers and published. A *filter* is a text that the column headers
+    must contain, except as ``SAMPLE_INTERVAL`` says. The empty one selects all rows."""
 
     queues: str
     """() The names of all queues."""
@@ -82,19 +88,19 @@ class Statements(Struct, frozen=True, kw_only=True):
     last_ready: str
     """(queue) The highest number of an event that is ready or in hand."""
     next_ready: str
-    """(queue, number, highest number, limit) A page of the events after this number that are ready or in hand. Each
-    row has: number, whether it is in hand, message."""
+    """(queue, number, highest number, limit, filter) A page of the events after this number that are ready or in
+    hand. Each row has: number, whether it is in hand, message."""
     last_delayed: str
     """() The highest number of a delayed event."""
     next_delayed: str
-    """(queue, due, number, highest number, limit) A page of delayed events after the cursor (due, number), or of
-    those not yet due if ``due`` is NULL. Each row has: due time, number, seconds until due, message."""
+    """(queue, due, number, highest number, limit, filter) A page of delayed events after the cursor (due, number),
+    or of those not yet due if ``due`` is NULL. Each row has: due time, number, seconds until due, message."""
     in_place: str
     """(queue, limit) The next events that wait in their lines until they are due: number, message."""
     last_dead: str
     """() The highest number of a dead letter."""
     next_dead: str
-    """(queue, number, highest number, limit) A page of dead letters after this number: number, message."""
+    """(queue, number, highest number, limit, filter) A page of dead letters after this number: number, message."""
     make_due: str
     """Makes delayed events due. ``_change`` supplies the parameters of this statement and the next two."""
     delete_delayed: str
@@ -234,7 +240,7 @@ class TableBroker(Broker):
         return [message(*row) for row in self._rows(self.statements.peek, queue, max(0, limit))]
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
-        rows = self._rows(self.statements.next_delayed, queue, None, 0, UNLIMITED, max(0, limit))
+        rows = self._rows(self.statements.next_delayed, queue, None, 0, UNLIMITED, max(0, limit), "")
         delayed = [(max(0.0, delay), message(*rest)) for _, _, delay, *rest in rows]
         in_place = [(due, event) for due, (_, event) in self._retrying_in_place(queue, max(0, limit))]
         return sorted(delayed + in_place, key=itemgetter(0))[: max(0, limit)]
@@ -248,16 +254,20 @@ class TableBroker(Broker):
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         """Passes the queue's events in this state to ``visit``, until it returns true. The ready ones include those
         that are due or in hand. Reads page by page, and locks nothing."""
-        for event in self._browsed(queue, state):
-            if visit(event):
-                break
+        any(map(visit, self._browsed(queue, state, "")))
 
-    def _browsed(self, queue: str, state: EventState) -> Iterator[InspectedEvent]:
+    def browse_for_children(
+        self, queue: str, parent_id: str, state: EventState, visit: Callable[[InspectedEvent], bool]
+    ) -> None:
+        never_escaped = max(re.findall(r"[\w-]+", parent_id, re.ASCII), key=len, default="")
+        any(map(visit, self._browsed(queue, state, never_escaped)))
+
+    def _browsed(self, queue: str, state: EventState, in_headers: str) -> Iterator[InspectedEvent]:
         if state is EventState.DEAD:
-            for _, letter in chain.from_iterable(self._dead_pages(queue, MOVE_BATCH_SIZE)):
+            for _, letter in chain.from_iterable(self._dead_pages(queue, MOVE_BATCH_SIZE, in_headers)):
                 yield InspectedEvent(state, letter)
             return
-        for delay, (_, event) in chain.from_iterable(self._delayed_pages(queue)):
+        for delay, (_, event) in chain.from_iterable(self._delayed_pages(queue, in_headers)):
             if (delay > 0) == (state is EventState.DELAYED):
                 yield InspectedEvent(state, event, max(0.0, delay))
             elif delay > 0:
@@ -267,13 +277,13 @@ class TableBroker(Broker):
             yield from (InspectedEvent(state, event, due) for due, (_, event) in in_place)
         elif state is EventState.READY:
             delayed = {number for _, (number, _) in in_place}
-            yield from _ready_events(chain.from_iterable(self._ready_pages(queue)), delayed)
+            yield from _ready_events(chain.from_iterable(self._ready_pages(queue, in_headers)), delayed)
 
     def read_small_queues(
         self, queues: Sequence[str], state: EventState, limit: int
     ) -> dict[str, list[InspectedEvent]]:
         def read(statement: str, *bounds: float | None) -> dict[str, list[tuple[Any, ...]]]:
-            return self._rows_by_queue(statement, queues, *bounds, limit + 1)
+            return self._rows_by_queue(statement, queues, *bounds, limit + 1, "")
 
         events: dict[str, list[InspectedEvent]] = {queue: [] for queue in queues}
         if state is EventState.DEAD:
@@ -282,13 +292,13 @@ class TableBroker(Broker):
         elif state is EventState.DELAYED:
             for queue, rows in read(self.statements.next_delayed, None, 0, UNLIMITED).items():
                 events[queue] += [InspectedEvent(state, message(*rest), max(0.0, due)) for _, _, due, *rest in rows]
-            for queue, rows in read(self.statements.in_place).items():
+            for queue, rows in self._rows_by_queue(self.statements.in_place, queues, limit + 1).items():
                 retries = [found_ready(message(*rest), time.time()) for _, *rest in rows]
                 events[queue] += [InspectedEvent(state, retry.message, retry.due) for retry in retries]
         else:
             for queue, rows in read(self.statements.next_delayed, 0.0, 0, UNLIMITED).items():
                 events[queue] += [InspectedEvent(state, message(*rest)) for _, _, due, *rest in rows if due <= 0]
-            in_place = read(self.statements.in_place)
+            in_place = self._rows_by_queue(self.statements.in_place, queues, limit + 1)
             for queue, rows in read(self.statements.next_ready, -UNLIMITED, UNLIMITED).items():
                 events[queue] += _ready_events(rows, delayed={number for number, *_ in in_place[queue]})
                 if len(rows) > limit:
@@ -465,33 +475,33 @@ class TableBroker(Broker):
             receive([letter for _, letter in letters], 0, dead=True)
             self._change(self.statements.delete_dead, letters)
 
-    def _ready_pages(self, queue: str) -> Iterator[list[tuple[Any, ...]]]:
+    def _ready_pages(self, queue: str, in_headers: str = "") -> Iterator[list[tuple[Any, ...]]]:
         """Yields pages of the rows of ``Statements.next_ready``."""
         ((last,),) = self._rows(self.statements.last_ready, queue)
         cursor = -UNLIMITED
-        while rows := self._rows(self.statements.next_ready, queue, cursor, last, MOVE_BATCH_SIZE):
+        while rows := self._rows(self.statements.next_ready, queue, cursor, last, MOVE_BATCH_SIZE, in_headers):
             cursor = rows[-1][0]
             yield rows
 
-    def _delayed_pages(self, queue: str) -> Iterator[list[tuple[float, Stored]]]:
+    def _delayed_pages(self, queue: str, in_headers: str = "") -> Iterator[list[tuple[float, Stored]]]:
         """Yields pages of the current delayed events in order of due time, each with the seconds until it is due."""
         pages = self._pages(
-            self.statements.last_delayed, self.statements.next_delayed, queue, (0.0, 0), MOVE_BATCH_SIZE
+            self.statements.last_delayed, self.statements.next_delayed, queue, (0.0, 0), MOVE_BATCH_SIZE, in_headers
         )
         for page in pages:
             yield [(delay, (number, message(*rest))) for _, number, delay, *rest in page]
 
-    def _dead_pages(self, queue: str, limit: int) -> Iterator[list[Stored]]:
-        for page in self._pages(self.statements.last_dead, self.statements.next_dead, queue, (0,), limit):
+    def _dead_pages(self, queue: str, limit: int, in_headers: str = "") -> Iterator[list[Stored]]:
+        for page in self._pages(self.statements.last_dead, self.statements.next_dead, queue, (0,), limit, in_headers):
             yield [(number, message(*rest)) for number, *rest in page]
 
     def _pages(
-        self, last: str, select: str, queue: str, cursor: tuple[float, ...], limit: int
+        self, last: str, select: str, queue: str, cursor: tuple[float, ...], limit: int, *filters: str
     ) -> Iterator[list[tuple[Any, ...]]]:
         """Yields pages of ``select`` by keyset pagination, up to the number that the query ``last`` returns. The
         first page begins after ``cursor``, and each row begins with its own cursor."""
         ((highest,),) = self._rows(last)
-        while rows := self._rows(select, queue, *cursor, highest, limit):
+        while rows := self._rows(select, queue, *cursor, highest, limit, *filters):
             cursor = rows[-1][: len(cursor)]
             yield rows
 

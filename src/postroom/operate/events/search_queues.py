@@ -189,10 +189,12 @@ class QueueSearch:
 
         if run.query.event and self._broker.shows_events:
             self._broker.browse_by_id(scan.queue, run.query.event, scan.state, visit)
-        elif self._has_time_for(scan):
-            self._broker.browse(scan.queue, scan.state, visit)
-        else:
+        elif not self._has_time_for(scan):
             scan.timed_out = True
+        elif run.query.parent:
+            self._broker.browse_for_children(scan.queue, run.query.parent, scan.state, visit)
+        else:
+            self._broker.browse(scan.queue, scan.state, visit)
 
     def _examine(self, queue: str, scan: _QueueScan, event: InspectedEvent, *, is_readable: bool) -> None:
         if event.state is EventState.READY and EventState.READY not in self._run.query.states:
@@ -220,7 +222,8 @@ class QueueSearch:
             jobs = f"{scan.state} jobs of {scan.queue}"
             if self._broker.counts_exactly:
                 jobs = f"of the {scan.size:,} {jobs}"
-            run.add_timeout_gap(f"Only the first {scan.events_read:,} {jobs} were searched.", scan.state)
+            part = "some" if run.query.parent else f"the first {scan.events_read:,}"  # The broker may have read more.
+            run.add_timeout_gap(f"Only {part} {jobs} were searched.", scan.state)
         elif scan.state is EventState.READY and not self._broker.shows_events and scan.events_read < scan.size:
             run.result.more.add(EventState.READY)
             run.add_gap(
