@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.speed.features import values
+from benchmarks.speed.features import commands, flows, options, pages, rates, tests, values, work
 from benchmarks.speed.features.trial import Row
 from testbed import postgres, rabbit
 from testbed.cases import BROKERS
@@ -24,7 +24,14 @@ from testbed.scene import Scene, scene
 from testbed.waiting import CHILD_ENVIRONMENT
 
 ROWS: dict[str, Row] = {
+    **options.ROWS,
+    **rates.ROWS,
+    **flows.ROWS,
     **values.ROWS,
+    **work.ROWS,
+    **tests.ROWS,
+    **commands.ROWS,
+    **pages.ROWS,
 }
 
 Report = tuple[dict[str, Any], list[Bound], list[Bound]]
