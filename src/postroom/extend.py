@@ -13,7 +13,7 @@ To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``settings_without_broker`` is for code that must work without one, and ``setting`` reads just one.
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
-    history. ``await_on_loop`` lets a synchronous handler await something.
+    history, and whose ``LastWrite`` is stored after it. ``await_on_loop`` lets a synchronous handler await something.
 To declare a queue
     ``OPTIONS`` defines each option with its ``Scope``, and ``option_names`` lists those of an ``Api``. Their typed
     signatures are ``QueueOptions`` and ``HandlerDecorator``. ``resolve_queue`` finds or declares a handler's queue.
@@ -96,6 +96,7 @@ __all__ = [
     "InboxStore",
     "InspectedEvent",
     "Interest",
+    "LastWrite",
     "LimitOptions",
     "LogLine",
     "MissingQueue",
@@ -277,7 +278,14 @@ if TYPE_CHECKING:
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import OutboxSource, check_origin, publish_unrelayed, relayed_sources
     from postroom.core.relay.stray_calls import forward_events, unserved_queues
-    from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
+    from postroom.core.runtime.attempt import (
+        Attempt,
+        LastWrite,
+        current_attempt,
+        current_event,
+        queues_by_code,
+        running,
+    )
     from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
     from postroom.core.runtime.ending import Cause, Ending, Interest
     from postroom.core.runtime.erasure import Erasure, Stage
@@ -391,7 +399,14 @@ else:
             ".core.relay.operations": ("QueueOperation",),
             ".core.relay.sources": ("OutboxSource", "check_origin", "publish_unrelayed", "relayed_sources"),
             ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
-            ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
+            ".core.runtime.attempt": (
+                "Attempt",
+                "LastWrite",
+                "current_attempt",
+                "current_event",
+                "queues_by_code",
+                "running",
+            ),
             ".core.runtime.database": ("ApplicationDatabase", "AsyncBridge", "InboxStore", "UncommittedPublish"),
             ".core.runtime.erasure": ("Erasure", "Stage"),
             ".core.runtime.found_jobs": ("DJANGO_TASKS", "job_key"),

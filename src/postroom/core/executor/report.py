@@ -6,6 +6,8 @@ import resource
 import threading
 import time
 from collections.abc import Callable
+from contextvars import Context, copy_context
+from functools import partial
 from queue import SimpleQueue
 from typing import Final
 
@@ -18,12 +20,12 @@ from postroom.base.wire.steps import StepReport
 from postroom.core.runtime import statements, stop_signal
 from postroom.core.runtime.attempt import Attempt, running
 
-from . import kept_log
+from . import kept_log, last_writes
 from .failure import Recalled
 from .memory_release import drop_tracebacks
 from .protocol import Done, GaveBack, Item, Logged, Up, UsedDatabase
 from .runner import QueueRunner
-from .scoreboard import CUT_OFF, FINISHED, Scoreboard
+from .scoreboard import CUT_OFF, FINISHED, STORING, Scoreboard
 
 log = logging.getLogger("postroom")
 
@@ -103,18 +105,39 @@ class OutcomeReport:
             self.used_database()
         attempt = running.get()
         steps = None
+        last_write = None
         if attempt is not None and attempt.messages[0] is item:
             steps = attempt.steps
+            last_write = attempt.last_write
         has_caught_errors = steps is not None and steps.caught
         if self._attempts_with_lines and attempt is not None and not (self._keeps_success_logs or has_caught_errors):
             self._attempts_with_lines.pop(attempt, None)
-        if reply is not None or has_caught_errors:
+        if last_write is not None:
+            self.scoreboard.states[place] = STORING
+            settle = partial(self._settle_stored, item, started, seconds, steps, copy_context())
+            last_writes.store_soon(last_writes.PendingWrite(last_write, settle, self._flush_now))
+        elif reply is not None or has_caught_errors:
             with self._lock:
                 self._flush()
                 self._send(self._outcome([place], seconds, reply, steps))
         else:
             self.scoreboard.states[place] = FINISHED
             self.done([place], seconds, idle=idle, steps=steps)
+
+    def _settle_stored(
+        self,
+        item: Item,
+        started: float,
+        seconds: float,
+        steps: StepReport | None,
+        context: Context,
+        error: Exception | None,
+    ) -> None:
+        if error is None:
+            self.scoreboard.states[item.place] = FINISHED
+            self.done([item.place], seconds, idle=False, steps=steps)
+        else:
+            context.run(self.fail, [item], error, started)
 
     def fail(self, items: list[Item], error: BaseException, started: float) -> None:
         """Reports ``error`` as the outcome of each of these events, which share the run time since ``started``. An
@@ -181,6 +204,11 @@ class OutcomeReport:
                     self.waiting.put(None)
 
     def flush(self) -> None:
+        """Sends the outcomes of all events that have ended, and waits for their last writes."""
+        last_writes.wait_until_stored()
+        self._flush_now()
+
+    def _flush_now(self) -> None:
         self.flush_if_due(math.inf)
 
     def flush_if_due(self, now: float) -> float:

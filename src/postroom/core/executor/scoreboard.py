@@ -28,8 +28,9 @@ SHUTDOWN = -2.0
 CUT_OFF = 2
 """In ``Scoreboard.recalled``: the event must not start, and if it runs, it is given back unless it succeeds."""
 
-SENT, RUNNING, FINISHED = 0, 1, 2
-"""An event's states: sent to the executor, and not started; being consumed; consumed."""
+SENT, RUNNING, FINISHED, STORING = 0, 1, 2, 3
+"""An event's states: sent to the executor, and not started; being consumed; consumed; consumed, but its ``LastWrite``
+is not stored yet. If the executor dies then, the event runs again, and is no suspect."""
 
 # The memory begins with these fields for each slot. Each field is an integer or a float.
 _PLACE = 0  # the place of the slot's event, or of the first event of its batch

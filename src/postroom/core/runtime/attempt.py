@@ -31,6 +31,18 @@ class BufferedOutput(Protocol):
     def close(self, is_retried: bool, is_cancelled: bool = False) -> None: ...
 
 
+StoreRows = Callable[[list[Any]], list[Exception | None]]
+"""Stores the rows of several events, and returns for each the error that has prevented that, or None."""
+
+
+class LastWrite(Struct):
+    """A row that the executor stores after the attempt, together with those of other events. The event succeeds only
+    when it is stored, and otherwise fails with the error."""
+
+    store: StoreRows
+    row: Any
+
+
 class Attempt(Struct, eq=False):
     """One call of a handler, with one event or with a batch.
 
@@ -42,10 +54,10 @@ class Attempt(Struct, eq=False):
     ``was_loop_blocked`` returns whether another queue may have blocked that task's event loop. ``may_be_paused``
     returns False as long as the consumer knows that neither the event's queue nor its key is paused.
 
-    An extension may set four fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
+    An extension may set five fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
     longer count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its
     result. ``max_attempts`` replaces that of the queue if this attempt fails. ``steps`` is sent to the consumer with
-    the outcome.
+    the outcome. ``last_write`` is for a single event that is no request.
     """
 
     queue: str
@@ -63,6 +75,7 @@ class Attempt(Struct, eq=False):
     max_attempts: int | None = None
     unsent_log: deque[Any] | None = None  # the latest of its ``LogLine``s that the consumer does not have yet
     steps: StepReport | None = None
+    last_write: LastWrite | None = None
     output: BufferedOutput | None = None
     started: float = field(default_factory=time.time)
     has_failed: bool = False

@@ -194,6 +194,8 @@ class TimeLimits:
                     text, describe_event(slot.event.delivery), executor.pid, _format_event_names(spared_events)
                 )
             return
+        if not is_strict and workload.is_storing() and executor.stacks.probe() < MAX_SILENT_CHECKS:
+            return
         if neighbours and not executor.killed:
             text = (
                 "the worker's process %d is killed because of %s, which did not stop when it was interrupted. These "

@@ -18,6 +18,7 @@ from postroom.core.executor.scoreboard import (
     PLACES,
     RUNNING,
     SENT,
+    STORING,
     Scoreboard,
     new_scoreboard_file,
 )
@@ -207,6 +208,10 @@ class Workload:
         return any(
             held_event is event and self.scoreboard.states[place] == SENT for place, held_event in self.events.items()
         )
+
+    def is_storing(self) -> bool:
+        """Returns whether an event has run, and would run again if the executor died, because of its last write."""
+        return any(self.scoreboard.states[place] == STORING for place in self.events)
 
     def is_async(self, event: InFlightEvent) -> bool:
         return self.queues[event.delivery.queue].kind.is_async
