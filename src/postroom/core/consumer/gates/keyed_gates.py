@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Final
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.key_rules import TENANT, UNIQUE, Throttle
+from postroom.base.policy.key_rules import TENANT, Throttle
 from postroom.base.policy.report import HeldLines, KeyBacklog, KeyShare, LimitReport, most_frequent_key
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
@@ -78,11 +78,6 @@ class KeyedGate(Gate):
             self._on_turn(event)
         else:
             self._order.receive(event)
-
-    def add(self, event: InFlightEvent) -> InFlightEvent | None:
-        if self._limits is not None and self._limits.throttle.unique:
-            return self._queue.waiting.add_unique(event)
-        return super().add(event)
 
     # Starts
 
@@ -224,11 +219,9 @@ class BrokerLines(KeyedGate):
 
     def change(self, declaration: QueueDeclaration) -> None:
         """Lets limited events wait in an executor, because the broker has counted them already, and recalls them if
-        their limits change. An event with a rate must start on time, and a unique one may yet be replaced."""
+        their limits change. An event with a rate must start on time."""
         super().change(declaration)
-        rules = declaration.keys
-        if rules is not None and not self.has_rate and UNIQUE not in rules.key_headers:
-            self.sends_ahead = True
+        self.sends_ahead = not self.has_rate
 
     def receive(self, event: InFlightEvent) -> None:
         """Takes a delivered event, from whose limits it learns of the rates that are set at run time."""
@@ -321,6 +314,11 @@ class LocalKeys(KeyedGate):
     ) -> None:
         super().__init__(queue, on_turn, on_retrying)
         self.needs_exact_prefetch = self._order is not None
+
+    def add(self, event: InFlightEvent) -> InFlightEvent | None:
+        if self._limits is not None and self._limits.throttle.unique:
+            return self._queue.waiting.add_unique(event)
+        return super().add(event)
 
     def take_postponed(self) -> list[tuple[InFlightEvent, float]]:
         if self._limits is None:
