@@ -13,6 +13,7 @@ from playwright.sync_api import Browser, BrowserContext, Page
 from postroom.base.wire.message import new_id
 from postroom.live.grant import LEASE, MEDIA_TYPE, with_scope
 from testbed.rabbit import free_ports
+from testbed.releases import RELEASES
 from testbed.waiting import TIMEOUT, eventually
 from tests.live.browser_waits import BLOCKED, until
 from tests.live.conftest import ALLOWED_ORIGIN, SECRET, Server
@@ -70,10 +71,10 @@ def ada(site: Rooms, browser: Browser) -> Iterator[Visitor]:
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source of the last release in which the whole browser had one token."""
-    archive = subprocess.run(["git", "archive", "92c4fb24", "src"], cwd=ROOT, capture_output=True, check=False)
+    """The source of the last release."""
+    archive = subprocess.run(["git", "archive", RELEASES[-1], "src"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip("this checkout lacks the history with release 92c4fb24")
+        pytest.skip("this checkout lacks the history with the last release")
     folder = tmp_path_factory.mktemp("release")
     subprocess.run(["tar", "x"], input=archive.stdout, cwd=folder, check=True)
     return folder / "src"
@@ -228,13 +229,14 @@ def test_two_connections_keep_each_others_unsent_events(ada: Visitor) -> None:
 @pytest.mark.parametrize("room", ["", "red"])
 def test_the_cached_script_of_the_last_release_works(ada: Visitor, release: Path, room: str) -> None:
     script = release / "postroom/django/static/postroom/live.js"
-    ada.context.route("**/live.js", lambda route: route.fulfill(path=script))
+    cached = script.read_text() + "window.isCached = true;"
+    ada.context.route("**/live.js", lambda route: route.fulfill(body=cached, content_type="text/javascript"))
     page = ada.open(room)
     with page.expect_response("**/postroom-live-token*"):
         ada.do("revoke")
     ada.do("send", room or "lobby")
     receives(page, room or "lobby")
-    assert page.evaluate("[Object.keys(live), 'postroom-live' in sessionStorage]") == [["publish", "forget"], False]
+    assert page.evaluate("[window.isCached, 'postroom-live' in sessionStorage]") == [True, False]
 
 
 def test_pages_outlast_the_upgrade_of_their_live_server(ada: Visitor, release: Path) -> None:
@@ -244,15 +246,16 @@ def test_pages_outlast_the_upgrade_of_their_live_server(ada: Visitor, release: P
     (release / "shop.py").touch()
     settings["POSTROOM_APP"] = "shop"
     with serving(port, "-m", "postroom", "live", "--listen", str(port), cwd=release.parent, **settings):
-        red, lobby = ada.open("red", "states.length"), ada.open()
+        red, lobby = ada.open("red"), ada.open()
         ada.do("send", "red")
         ada.do("send", "lobby 1")
         receives(lobby, "lobby 1")
-        assert red.evaluate("states") == ["connecting"]
+        receives(red, "red")
     upgraded = Server(ada.site.broker, port)
     try:
         ada.do("send", "lobby 2")
-        receives(red, "red")
+        ada.do("send", "red 2")
+        receives(red, "red", "red 2")
         receives(lobby, "lobby 1", "lobby 2")
     finally:
         upgraded.stop()

@@ -20,8 +20,8 @@ settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{os.environ['STAGE_FOLDER']}/site.db"}},
     POSTROOM={"CELERY": f"{__package__}.tasks:app"},
     TASKS={
-        "default": {"BACKEND": BACKEND},
-        "shared": {"BACKEND": BACKEND},
+        "default": {"BACKEND": BACKEND, "OPTIONS": {"max_attempts": 10}},
+        "shared": {"BACKEND": BACKEND, "OPTIONS": {"max_attempts": 10, "limit": 8}},
         "eager": {"BACKEND": "postroom.processors.tasks.EagerBackend"},
     },
 )
