@@ -36,12 +36,12 @@ def prefetch_count(mean: float | None, slots: int) -> int:
     return max(slots, min(limit, count))
 
 
-def ahead_count(mean: float | None, slots: int = 1) -> int:
-    """Returns how many events an executor gets beyond its ``slots``: about 50 ms of work for each. So the executor
-    never waits for the consumer, and few events wait behind a slow one."""
+def ahead_count(mean: float | None, slots: int = 1, seconds: float = AHEAD_SECONDS) -> int:
+    """Returns how many events an executor gets beyond its ``slots``: about ``seconds`` of work for each. So the
+    executor never waits for the consumer, and few events wait behind a slow one."""
     if mean is None or mean > MAX_MEAN_AHEAD:
         return 0
-    return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, MIN_RUN_TIME)))
+    return min(MAX_AHEAD, int(seconds * slots / max(mean, MIN_RUN_TIME)))
 
 
 def follower_count(mean: float | None) -> int:

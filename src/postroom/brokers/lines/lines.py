@@ -40,6 +40,10 @@ from .unique import UniqueKeys, make_winner
 
 START_TOLERANCE: Final = 0.02
 """The seconds by which a start may be late without delaying all that follow."""
+START_TICK: Final = 0.005
+"""The starts that become due within so many seconds are made together, because each wake-up has a cost."""
+BURST_MARGIN: Final = 1.03
+"""The factor by which a high rate is slowed, so that no second exceeds it even while late starts catch up."""
 MAX_TIMERS: Final = 500
 """The number of timers that one call of ``wake`` handles."""
 MAX_SKIPPED: Final = 5000
@@ -399,7 +403,7 @@ class Lines:
                 continue
             line.starts += 1
             if interval := self._get_interval(name):
-                line.next_start = max(line.next_start, self.now - START_TOLERANCE) + interval
+                line.next_start = advance_start(line.next_start, self.now, interval)
                 line.interval = interval
                 line.last_start = number
 
@@ -548,6 +552,13 @@ class Lines:
         if path == (DUPLICATES,):
             return []
         return [self._tree.line(name) for name in (QUEUE, *path)]
+
+
+def advance_start(due_at: float, now: float, interval: float) -> float:
+    """Returns when a rate allows the next start, if the one that was due at ``due_at`` is made ``now``."""
+    if interval <= START_TOLERANCE:
+        interval *= BURST_MARGIN
+    return max(due_at, now - START_TOLERANCE) + interval
 
 
 def _next_priority(line: Line) -> int:

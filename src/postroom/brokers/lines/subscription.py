@@ -26,7 +26,7 @@ from .cache import LinesCache
 from .events import TakenEvent
 from .filing import Filer
 from .held_events import HeldEvents
-from .lines import Lines
+from .lines import START_TICK, Lines
 from .store import RECONCILE_INTERVAL, LineStore, RoundConflict, RoundStart
 from .tree import DUPLICATES
 
@@ -68,6 +68,8 @@ class RoundOutcome(Struct):
     """Whether there is work for the next round."""
     is_owed: bool = False
     """Whether an event is left that this session could start."""
+    is_paced: bool = False
+    """Whether the session has room, and only waits for the next tick of a high rate."""
     timer: float = math.inf
     """The broker's time at which the clock alone may let an event start."""
 
@@ -110,6 +112,7 @@ class KeyedSubscription:
         self._conflicts = 0
         self._reconciled_at = -math.inf
         self._has_set_timer = False
+        self._began_at = 0.0  # the monotonic time at which the last round has read the broker's clock
 
     @property
     def is_drained(self) -> bool:
@@ -147,7 +150,10 @@ class KeyedSubscription:
         """Reports events that the session has acknowledged, buried or replaced by a copy."""
         self._held.forget(numbers)
         self._held.deleted_numbers.update(numbers)
-        if self.due <= time.monotonic():
+        now = time.monotonic()
+        if self.due <= now:
+            return
+        if self.last_round.is_paced and self.due <= now + START_TICK:
             return
         if self._is_running_low():
             self.request_round()
@@ -193,6 +199,7 @@ class KeyedSubscription:
         try:
             with self.store.transaction():
                 start = self.store.begin(known_version, is_urgent=self._conflicts >= URGENT_AFTER_CONFLICTS)
+                self._began_at = time.monotonic()
                 lines = self._cache.open(start, lines)
                 if start.has_foreign:
                     self.store.discard()
@@ -371,9 +378,11 @@ class KeyedSubscription:
         outcome.has_more = outcome.is_owed or must_release or must_file or lines.has_unapplied_controls
         if outcome.has_more:
             self.request_round()
+        outcome.is_paced = outcome.has_room and lines.next_timer < start.now + START_TICK
         if is_taking:
             outcome.timer = lines.next_timer
-            delay = outcome.timer - start.now
+            # The round has taken time, which must not add to the lateness of the next start.
+            delay = max(START_TICK, outcome.timer - start.now) - (time.monotonic() - self._began_at)
             if not self._has_set_timer:
                 delay += LATE_TIMER
             self.request_round(delay)

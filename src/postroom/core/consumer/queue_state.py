@@ -213,7 +213,8 @@ class QueueState:
             if load > max_load:
                 return 0
             return size
-        if not self.gate.sends_ahead or self.skips_ticks:  # a later tick could not replace one that was sent ahead
+        # A later tick could not replace one that was sent ahead.
+        if not self.gate.sends_ahead or self.gate.needs_free_slot() or self.skips_ticks:
             return slots - load
         events_ahead = self.recovery.events_ahead(slots)
         room = slots + events_ahead - load

@@ -61,16 +61,18 @@ def test_foreign_events_whose_keys_are_not_text_share_one_limit(clock: Clock) ->
     assert limits.start_next([event("8")], [event(7)], [])
 
 
-def test_an_executor_that_starts_late_gets_no_further_events(clock: Clock) -> None:
-    """Or all of them would start when it goes on."""
-    limits = RateLimits(Throttle(interval=0.01))
-    (late,) = limits.start_next([event()], [], [])
-    for _ in range(20):
-        clock.now += 0.01
-        assert limits.start_next([event()], [late], [late]) == []
-    clock.now += 0.01
-    assert limits.start_next([event()], [late], [])
-    assert limits.start_next([event()], [late], []) == []
+@pytest.mark.parametrize(("interval", "group_size"), [(0.1, 1), (0.001, 20)])
+def test_an_executor_that_starts_late_gets_no_further_events(clock: Clock, interval: float, group_size: int) -> None:
+    """Or all of them would start when it goes on. It holds only those that may start together."""
+    limits = RateLimits(Throttle(interval=interval))
+    late: list[InFlightEvent] = []
+    for _ in range(100):
+        late += limits.start_next([event() for _ in range(50)], late, late, max_events=50)
+        clock.now += interval
+    assert group_size <= len(late) <= group_size + 1
+    assert limits.start_next([event() for _ in range(50)], late, [], max_events=50)[group_size:] == []
+    clock.now += 0.1
+    assert limits.start_next([event()], late, [])
 
 
 def test_an_event_that_becomes_due_right_after_it_was_refused_is_tried_again(clock: Clock) -> None:

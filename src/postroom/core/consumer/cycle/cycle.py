@@ -167,7 +167,7 @@ class Cycle:
     ) -> None:
         """Sends ``work``, which has these events of the queue, to the executor that the pool has chosen."""
         queue.recovery.send(executor, events, work, not_sent)
-        surplus = queue.gate.find_rate_surplus(events[0])
+        surplus = queue.gate.find_rate_surplus(events)
         if surplus:
             self._settlement.give_back(queue.withdraw(surplus.__contains__))
 

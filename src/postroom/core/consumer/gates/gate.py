@@ -47,8 +47,8 @@ class Gate:
     sends_ahead = True
     """Whether an executor may get more events than it can run at a time."""
     fills_slots_first = False
-    """Whether events are sent one by one while a slot is free. Limits may let only a few start, and these must not
-    end up behind each other."""
+    """Whether no event is sent ahead while a slot is free. Limits may let only a few start, and these must not end
+    up behind each other."""
     has_rate = False
     """Whether each start delays later ones."""
     owns_keys = False
@@ -104,8 +104,12 @@ class Gate:
                 return [], due_in
         return waiting.take(max_events), None
 
-    def find_rate_surplus(self, started_event: InFlightEvent) -> set[InFlightEvent] | None:
-        """Returns the waiting events that would exceed the rate of all consumers after this start, if any."""
+    def needs_free_slot(self) -> bool:
+        """Returns whether the next event must not be sent ahead, because it has to start on time."""
+        return False
+
+    def find_rate_surplus(self, started_events: list[InFlightEvent]) -> set[InFlightEvent] | None:
+        """Returns the waiting events that would exceed the rate of all consumers after these starts, if any."""
         return None
 
     def has_room_for(self, suspects: Sequence[InFlightEvent], executor_events: Iterable[InFlightEvent]) -> bool:

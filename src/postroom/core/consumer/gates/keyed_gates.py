@@ -11,6 +11,7 @@ from postroom.base.policy.key_rules import TENANT, Throttle
 from postroom.base.policy.report import HeldLines, KeyBacklog, KeyShare, LimitReport, most_frequent_key
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
+from postroom.brokers.lines.lines import START_TOLERANCE
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import QueueDeclaration
@@ -63,7 +64,6 @@ class KeyedGate(Gate):
         else:
             self._limits.change(throttle)
         self.delays_starts = self._order is not None or throttle is not None
-        self.sends_ahead = throttle is None
         self.fills_slots_first = throttle is not None
         self.has_rate = self._has_run_time_rate or (declaration.keys is not None and declaration.keys.has_rate)
 
@@ -86,7 +86,7 @@ class KeyedGate(Gate):
         if self._limits is None:
             return super().take(max_events, executor_events)
         queue = self._queue
-        max_events = queue.room_beside_suspects(max_events if self.sends_ahead else 1)
+        max_events = queue.room_beside_suspects(max_events)
         if not max_events:
             return [], None
         running, unstarted = executor_events(queue.name)
@@ -97,6 +97,10 @@ class KeyedGate(Gate):
         for event in events:
             queue.waiting.take_out_of_turn(event)
         return events, None
+
+    def needs_free_slot(self) -> bool:
+        waiting = self._queue.waiting
+        return self._limits is not None and bool(waiting) and self._limits.has_low_rate(waiting[0])
 
     def has_room_for(self, suspects: Sequence[InFlightEvent], executor_events: Iterable[InFlightEvent]) -> bool:
         if self._limits is None:
@@ -212,16 +216,11 @@ class BrokerLines(KeyedGate):
     """The gate for a broker that keeps a line for each key, and so enforces the order and the limits itself.
 
     Such a broker delivers the events that may start, and a few *followers* behind each. This gate makes the followers
-    wait for their turn.
+    wait for their turn. Limited events may wait in an executor, because the broker has counted them already, and are
+    recalled if their limits change.
     """
 
     returns_in_place = True
-
-    def change(self, declaration: QueueDeclaration) -> None:
-        """Lets limited events wait in an executor, because the broker has counted them already, and recalls them if
-        their limits change. An event with a rate must start on time."""
-        super().change(declaration)
-        self.sends_ahead = not self.has_rate
 
     def receive(self, event: InFlightEvent) -> None:
         """Takes a delivered event, from whose limits it learns of the rates that are set at run time."""
@@ -255,10 +254,10 @@ class BrokerLines(KeyedGate):
         for event in events:
             event.delivery.is_unstarted = False  # Only a paced start would clear this.
 
-    def find_rate_surplus(self, started_event: InFlightEvent) -> set[InFlightEvent] | None:
+    def find_rate_surplus(self, started_events: list[InFlightEvent]) -> set[InFlightEvent] | None:
         if self._limits is None:
             return None
-        return self._limits.find_rate_surplus(started_event, self._queue.waiting)
+        return self._limits.find_rate_surplus(started_events, self._queue.waiting)
 
     def retries_in_broker(self, event: InFlightEvent) -> bool:
         rules = self._declaration.keys
@@ -266,10 +265,12 @@ class BrokerLines(KeyedGate):
 
     def prefetch(self, undecided_count: int) -> int:
         queue = self._queue
-        # Events that wait here are ahead of other tenants and priorities, and would use up a rate before they start.
+        # Events that wait here are ahead of other tenants and priorities, and use up a rate before they start. So
+        # with a rate, the consumer fetches only those ahead that will still start on time.
         if self.has_rate:
-            return queue.capacity.least_prefetch + undecided_count
-        events_ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead_count(queue.timing.mean, queue.capacity.slots))
+            events_ahead = prefetch.ahead_count(queue.timing.mean, queue.capacity.slots, START_TOLERANCE)
+        else:
+            events_ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead_count(queue.timing.mean, queue.capacity.slots))
         return queue.capacity.least_prefetch + events_ahead + undecided_count
 
     def report_limits(self, backlog: KeyBacklog | None) -> LimitReport | None:
@@ -314,6 +315,11 @@ class LocalKeys(KeyedGate):
     ) -> None:
         super().__init__(queue, on_turn, on_retrying)
         self.needs_exact_prefetch = self._order is not None
+
+    def change(self, declaration: QueueDeclaration) -> None:
+        super().change(declaration)
+        throttle = declaration.throttle
+        self.sends_ahead = throttle is None or (self.has_rate and not throttle.unique)
 
     def add(self, event: InFlightEvent) -> InFlightEvent | None:
         if self._limits is not None and self._limits.throttle.unique:

@@ -8,21 +8,22 @@ Running events are read from the executors instead of being counted here, so a c
 """
 
 import heapq
+import math
 import random
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 from postroom.base.policy.key_rules import LimitedLines, StartLimits, Throttle
 from postroom.base.policy.report import LimitReport
 from postroom.base.wire import headers as h
-from postroom.brokers.lines.lines import START_TOLERANCE
+from postroom.brokers.lines.lines import START_TICK, START_TOLERANCE, advance_start
 from postroom.core.consumer.state.in_flight import InFlightEvent
 
-UNSTARTED_INTERVAL: Final = 0.005  # seconds between checks whether an executor has started an event
 MAX_SUSPECT_WAIT: Final = 1.0  # seconds that a suspect waits for the rate
-MAX_SAVED_UP: Final = 0.1  # seconds of a rate that the events which wait for a thread may stand for
+MAX_SAVED_UP: Final = 0.05  # seconds of a rate that the events which wait for a thread may stand for
 MAX_HOLD: Final = 30.0  # seconds; events that cannot start by then are postponed
 MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back after 30 minutes
 MAX_PREFETCH: Final = 256
@@ -92,17 +93,15 @@ class RateLimits:
         unstarted: Iterable[InFlightEvent],
         max_events: int = 1,
     ) -> list[InFlightEvent]:
-        """Returns the oldest waiting events that may start now, and counts them as started. With a rate,
-        ``max_events`` must be 1. ``running`` are the events in executors, and ``unstarted`` those of them that have
-        not begun. An unstarted event blocks its rate, or a busy machine could start several at once."""
+        """Returns the oldest waiting events that may start now, and counts them as started. ``running`` are the
+        events in executors, and ``unstarted`` those of them that have not begun. These count as if they started now,
+        or a busy machine could start many at once."""
         now = self._checked_at = time.monotonic()
-        has_rate = bool(self._next_starts)
-        if has_rate:
-            for event in unstarted:
-                for pace in self._paces(event):
-                    _, interval = pace
-                    next_check = now + min(UNSTARTED_INTERVAL, interval)
-                    self._next_starts[pace] = max(self._next_starts.get(pace, 0.0), next_check)
+        if self._next_starts:
+            for pace, count in Counter(chain.from_iterable(map(self._paces, unstarted))).items():
+                _, interval = pace
+                next_start = now - START_TOLERANCE + count * interval
+                self._next_starts[pace] = max(self._next_starts.get(pace, 0.0), next_start)
         running_counts = self._count_by_line(running)
         started_events: list[InFlightEvent] = []
         for event in waiting:
@@ -111,7 +110,7 @@ class RateLimits:
                 return [*started_events, event]  # Its executor only drops it.
             if not self._is_below_limits(event, running_counts):
                 continue
-            if not has_rate or self._next_start(event) <= now:
+            if not self._next_starts or self._next_start(event) <= now:
                 self.count_start(event)
                 started_events.append(event)
                 if len(started_events) == max_events:
@@ -119,6 +118,10 @@ class RateLimits:
                 for line, _ in self._lines(event):
                     running_counts[line] += 1
         return started_events
+
+    def has_low_rate(self, event: InFlightEvent) -> bool:
+        """Returns whether a rate spaces the event's start so widely that no other may be made together with it."""
+        return any(interval > START_TOLERANCE for _, interval in self._paces(event))
 
     def count_start(self, event: InFlightEvent) -> None:
         """Counts the event's start against the rate limits."""
@@ -128,21 +131,22 @@ class RateLimits:
             self._next_starts = {pace: start_at for pace, start_at in self._next_starts.items() if start_at > now}
         for pace in self._paces(event):
             _, interval = pace
-            self._next_starts[pace] = max(self._next_starts.get(pace, 0.0), now - START_TOLERANCE) + interval
+            self._next_starts[pace] = advance_start(self._next_starts.get(pace, 0.0), now, interval)
 
     def find_rate_surplus(
-        self, started_event: InFlightEvent, waiting: Collection[InFlightEvent]
+        self, started_events: Iterable[InFlightEvent], waiting: Collection[InFlightEvent]
     ) -> set[InFlightEvent]:
-        """Returns the events that have piled up behind ``started_event``, in its lines, while no thread was free.
+        """Returns the events that have piled up behind ``started_events``, in their lines, while no thread was free.
 
         A broker with lines counts an event against the rate when it delivers it, and gives the following starts to
         any consumer. So these events would start on top of the rate, and must be delivered again."""
         surplus: set[InFlightEvent] = set()
-        for pace in self._paces(started_event):
-            followers = [event for event in waiting if pace in self._paces(event) and not event.is_start_recorded]
+        for pace in set(chain.from_iterable(map(self._paces, started_events))):
             _, interval = pace
             allowed_count = int(MAX_SAVED_UP / interval)
-            surplus.update(followers[allowed_count:])
+            if len(waiting) > allowed_count:
+                followers = [event for event in waiting if pace in self._paces(event) and not event.is_start_recorded]
+                surplus.update(followers[allowed_count:])
         for event in surplus:
             event.delivery.is_unstarted = False  # The late start has used its share of the rate.
         return surplus
@@ -246,12 +250,12 @@ class RateLimits:
         return [(line, limits.interval) for line, limits in self._lines(event) if limits.interval]
 
     def _next_start(self, event: InFlightEvent) -> float:
-        """Returns the time from which all of the event's rates let it start."""
+        """Returns the first tick at which all of the event's rates let it start."""
         start_at = 0.0
         for line, limits in self._lines(event):
             if limits.interval:
                 start_at = max(start_at, self._next_starts.get((line, limits.interval), 0.0))
-        return start_at
+        return math.ceil(start_at / START_TICK) * START_TICK
 
     def _count_by_line(self, events: Iterable[InFlightEvent]) -> Counter[str]:
         return Counter([line for event in events for line, _ in self._lines(event)])

@@ -263,7 +263,7 @@ class Dispatcher:
         # A few events are spread over the executors, so that none is idle while another has several.
         max_events = min(best_offer.room, math.ceil(len(queue.waiting) / len(offers)))
         if best_offer.new_slots and queue.gate.fills_slots_first:
-            max_events = 1
+            max_events = min(max_events, best_offer.new_slots)
         events, due_in = queue.gate.take(max_events, self._find_sent_events)
         if not events:
             if due_in is not None:
@@ -281,5 +281,5 @@ class Dispatcher:
 
     def _find_sent_events(self, queue: str) -> tuple[list[InFlightEvent], Iterable[InFlightEvent]]:
         """Returns the queue's events that executors hold, and those of them that have not started."""
-        events = self._executors.events(queue)
-        return events, filter(self._executors.has_not_started, events)
+        unstarted_events = (event for event in self._executors.unstarted_events() if event.delivery.queue == queue)
+        return self._executors.events(queue), unstarted_events

@@ -16,7 +16,7 @@ import logging
 import os
 import signal
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec import Struct, structs
@@ -278,7 +278,11 @@ class Executors:
 
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether an executor holds the event and has not started it."""
-        return any(executor.workload.has_not_started(event) for executor in self.all)
+        return any(unstarted_event is event for unstarted_event in self.unstarted_events())
+
+    def unstarted_events(self) -> Iterator[InFlightEvent]:
+        for executor in self.all:
+            yield from executor.workload.unstarted_events()
 
     def events(self, queue: str) -> list[InFlightEvent]:
         """Returns the events of the queue that the executors hold."""

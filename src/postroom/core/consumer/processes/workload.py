@@ -203,11 +203,8 @@ class Workload:
         """Removes and returns the events that a dead executor had consumed but not yet reported."""
         return self.take([place for place in self.events if self.scoreboard.states[place] == FINISHED])
 
-    def has_not_started(self, event: InFlightEvent) -> bool:
-        """Returns whether this executor holds the event and has not started it."""
-        return any(
-            held_event is event and self.scoreboard.states[place] == SENT for place, held_event in self.events.items()
-        )
+    def unstarted_events(self) -> list[InFlightEvent]:
+        return [event for place, event in self.events.items() if self.scoreboard.states[place] == SENT]
 
     def is_storing(self) -> bool:
         """Returns whether an event has run, and would run again if the executor died, because of its last write."""
@@ -228,8 +225,7 @@ class Workload:
 
     def has_unstarted_recycling_event(self) -> bool:
         """Returns whether the executor has yet to start an event of a queue with ``recycle_events``."""
-        unstarted_events = (event for place, event in self.events.items() if self.scoreboard.states[place] == SENT)
-        return any(self.queues[event.delivery.queue].recycle_events is not None for event in unstarted_events)
+        return any(self.queues[event.delivery.queue].recycle_events is not None for event in self.unstarted_events())
 
     def hold_back(self, event: InFlightEvent) -> bool:
         """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
