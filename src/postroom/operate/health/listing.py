@@ -27,9 +27,9 @@ from postroom.operate.events.outbox import NOTHING_WAITING, OutboxState, waiting
 from postroom.operate.queue_names import known_queues, require_queue
 
 REPORT_TIMEOUT = 2.0
+"""Seconds in which the consumers must answer. They run no code of the application that could delay them."""
 PAUSED_REPORT_TIMEOUT = 0.5
 """Seconds for the answers of consumers whose number the broker does not know, because their queue is paused."""
-"""Seconds in which the consumers must answer. They run no code of the application that could delay them."""
 
 
 EMPTY_FIGURES: Final = Figures(ready=0, in_hand=None, delayed=None, dead=0, consumers=0, oldest=None, paused=False)
