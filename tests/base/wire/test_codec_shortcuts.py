@@ -2,16 +2,26 @@
 
 import math
 import struct
+from collections.abc import Iterable
 from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from enum import StrEnum
 from random import Random
 from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
+import pydantic
 import pytest
 
 from postroom.base.wire import codec
 from postroom.base.wire.round_trip import comparison
 from postroom.base.wire.round_trip.expected import ExpectedType
+from postroom.base.wire.round_trip.fingerprint import outline
+from postroom.base.wire.round_trip.restoring import note_types
+from postroom.errors import WrongPayload
 
 
 class Float(float):
@@ -84,3 +94,83 @@ def test_the_comparison_of_plain_records_agrees_with_the_walk(values, monkeypatc
     monkeypatch.setattr(comparison, "_is_same_plain_record", lambda sent, arriving: False)
     assert verdicts == changes()
     assert set(map(bool, verdicts)) == {True, False}
+
+
+class Color(StrEnum):
+    RED = "red"
+
+
+NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)
+CELLS = [
+    *[None, True, 1, 1.0, "a", "2026-07-01", math.nan, b"a", Text("a"), Color.RED, (1, 2), {1}, {1: "a"}, [], {}],
+    *[NOON.date(), Decimal("1.50"), UUID(int=1), timedelta(days=1), [NOON.date()] * 6, {"day": NOON.date()}],
+    *[NOON, NOON.astimezone(ZoneInfo("Europe/Berlin")), NOON.astimezone(timezone(timedelta(seconds=90)))],
+    Record(1),
+]
+
+
+def random_table(random):
+    """Returns rows whose columns mostly have one class, and which mostly have the same keys."""
+    usual = {f"column{number}": random.choice(CELLS) for number in range(random.choice([1, 2, 6]))}
+    rows = [dict(usual) for _ in range(random.choice([1, 3, 50]))]
+    if random.random() < 0.6:
+        random.choice(rows)[random.choice([*usual, "other", Color.RED])] = random.choice(CELLS)
+    return rows
+
+
+@pytest.mark.parametrize("annotation", [Any, list[dict[str, Any]], list[Record]])
+def test_a_note_is_complete_only_if_it_restores_the_value(annotation):
+    random = Random(0)
+    table_codec = codec.Codec(annotation)
+    verdicts = set()
+    for _ in range(400):
+        sent = random_table(random)
+        if annotation == list[Record]:
+            sent = list(map(Record, sent))
+        body, arriving = table_codec.round_trip(sent)
+        note, is_complete = note_types(sent, arriving, ExpectedType(annotation), is_call=True)
+        verdicts.add(is_complete)
+        if is_complete:
+            restored = table_codec.restore(arriving, body, note)
+            assert restored == sent
+            assert outline(restored).replace("Color", "") == outline(sent).replace("Color", "")
+    assert verdicts == {True, False}
+
+
+def test_rows_are_not_restored_in_order_to_be_checked(monkeypatch):
+    monkeypatch.delattr(codec, "restore_types")
+    rows = [{"a": 1, "b": "text", "c": None, "d": 0.5, "day": date(2026, 1, 1)} for _ in range(100)]
+    rows[7]["day"] = None
+    _, note = codec.Codec(list[dict[str, Any]]).encode_noted("rows", rows, is_call=True)
+    assert note == {"*": {".day": "date"}}
+
+
+@pytest.mark.parametrize("odd_cell", [math.nan, Record(1)])
+def test_one_odd_cell_among_many_rows_is_refused(odd_cell):
+    rows: list[dict[str, Any]] = [{"day": date(2026, 1, 1), "price": 0.5} for _ in range(100)]
+    rows[77]["price"] = odd_cell
+    with pytest.raises(WrongPayload):
+        codec.Codec(list[dict[str, Any]]).encode_noted("rows", rows, is_call=True)
+
+
+def test_each_model_of_a_list_is_validated_once():
+    validated = []
+
+    class Line(pydantic.BaseModel):
+        count: int
+
+        def model_post_init(self, context):
+            validated.append(self.count)
+
+    lines = [Line(count=count) for count in range(3)]
+    validated.clear()
+    codec.Codec(list[Line]).encode("lines", lines)
+    assert validated == [0, 1, 2]
+
+
+def test_an_iterator_in_a_model_keeps_its_items():
+    class Line(pydantic.BaseModel):
+        counts: Iterable[int]
+
+    live_codec = codec.Codec(list[Line], is_read_back=False)
+    assert live_codec.encode("lines", [Line(counts=[1, 2])]) == b'[{"counts":[1,2]}]'

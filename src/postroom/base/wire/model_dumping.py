@@ -13,12 +13,16 @@ _ALL_FORMS: Final[tuple[dict[str, bool], ...]] = ({}, *_ROUND_TRIP_FORMS)
 """The options of ``model_dump_json``. The default comes first, because other programs may read computed fields."""
 
 
-def dump_variants(model: Any, *, has_secrets: bool, has_sdk_models: bool) -> Iterator[bytes]:
-    """Yields a model's JSON in each form that pydantic can write, the preferred one first. Secrets are not yet
-    encrypted. Raises RecursionError if the model is nested too deeply or contains itself."""
+def dump_variants(model: Any, preferred: bytes | None, *, has_secrets: bool, has_sdk_models: bool) -> Iterator[bytes]:
+    """Yields a model's JSON in each form that pydantic can write, the preferred one first. That is not written
+    again if it is given, because writing uses up a field that is an iterator. Secrets are not yet encrypted.
+    Raises RecursionError if the model is nested too deeply or contains itself."""
     forms = _ALL_FORMS
     if has_secrets:
         forms = _ROUND_TRIP_FORMS  # A computed field may contain a secret's value.
+    elif preferred is not None:
+        yield preferred
+        forms = _ROUND_TRIP_FORMS
     for options in forms:
         if has_sdk_models:  # pydantic would warn of the fields that the SDK has not validated.
             options = {**options, "warnings": False}

@@ -19,15 +19,15 @@ from postroom.base.system.annotations import type_hint, without_metadata
 from postroom.errors import DeclarationError
 
 from . import exact_classes
-from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, name_of, refuse_unknown, undo_changes, with_types
+from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, name_of, refuse_unknown, remaining_changes, with_types
 from .problem_note import with_fingerprint
 from .pydantic_types import arguments_type, decoded_by_pydantic
 from .records import fields_of
 from .reply import WrongReply, check_result, encode_result
 from .round_trip.changes import ChangeKind, ValueChange
-from .round_trip.comparison import compare, is_builtin, is_unchanged
+from .round_trip.comparison import compare, is_builtin
 from .round_trip.expected import ExpectedType
-from .round_trip.restoring import read_scalar, scalar_name
+from .round_trip.restoring import note_types, read_scalar, scalar_name
 
 MAX_RECORDING_ROUNDS: Final = 10
 """A recorded class may have fields whose classes must be recorded in another round."""
@@ -78,7 +78,8 @@ def with_sorted_sets(value: Any) -> Any:
     elif not isinstance(value, tuple):
         assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
         for name, field in fields_of(value).items():
-            assign(value, name, with_sorted_sets(field))
+            if not scalar_name(field.__class__):
+                assign(value, name, with_sorted_sets(field))
     return value
 
 
@@ -148,8 +149,13 @@ class ValueType:
         ``decode`` would fail or give another value."""
         body, shape = self.encode_unchecked(value, max_bytes, subject)
         try:
-            body, shape = self._record_classes(value, body, shape, max_bytes)
             note, changes = self._undo_changes(value, body, shape)
+            if (note or changes) and (recorded := self._record_classes(value, body, shape, max_bytes)) != (
+                body,
+                shape,
+            ):
+                body, shape = recorded
+                note, changes = self._undo_changes(value, body, shape)
         except BadBody as error:
             raise WrongReply(f"{subject} cannot be read back: {error}") from error
         for change in changes:
@@ -193,9 +199,10 @@ class ValueType:
         if type(value) in _PLAIN and not self._by_pydantic:
             return None, []
         arriving = self._read_back(body, shape)
-        if is_unchanged(value, arriving):
-            return None, []
-        return undo_changes(value, arriving, body, self._expected, self._codec.reread)
+        note, is_complete = note_types(value, arriving, self._expected, is_call=True)
+        if is_complete:
+            return note, []
+        return note, remaining_changes(value, arriving, body, note, self._expected, self._codec.reread)
 
     def _read_back(self, body: bytes, shape: str) -> Any:
         try:

@@ -20,7 +20,7 @@ from functools import lru_cache
 from importlib import import_module
 from itertools import chain, compress
 from operator import attrgetter, itemgetter, methodcaller
-from types import NoneType
+from types import GenericAlias, NoneType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -28,7 +28,7 @@ import msgspec
 
 from postroom.base.wire.records import field_values, is_model, is_record
 
-from .comparison import is_unchanged
+from .comparison import is_builtin, is_same_builtin, is_unchanged
 from .expected import ANYTHING, JSON_TYPES, ExpectedType, expected_fields
 
 MAX_LISTED_PARTS: Final = 4
@@ -38,6 +38,7 @@ _SCALARS: Final[dict[str, type]] = {
     cls.__name__: cls
     for cls in (datetime, date, time, timedelta, Decimal, UUID, bytes, bytearray, bool, int, float, str)
 }
+_SCALAR_LISTS: Final = {name: GenericAlias(list, cls) for name, cls in _SCALARS.items()}
 _LATE_SCALARS: Final = {"Path": "pathlib", "PurePath": "pathlib", "SafeString": "django.utils.safestring"}
 """The modules of the scalars that not every process imports."""
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
@@ -48,40 +49,67 @@ _Columns = tuple[list[Any], list[Any]]
 because a step in Python for each row would take far longer than encoding it."""
 
 
-class _Context(NamedTuple):
-    is_call: bool
-    is_in_record: bool = False
-    """Whether the parts have been through their validators, so that their content must not change."""
-
-
 class _NotAlike(Exception):
     """Several parts cannot share a note."""
 
 
-def note_types(sent: Any, arriving: Any, expected: ExpectedType, *, is_call: bool) -> Any:
-    """Returns what ``restore_types`` needs to turn ``arriving`` into ``sent``, or None if there is nothing to do.
-    What cannot be restored is left out, so compare the outcome. Unless the value belongs to a call, the places
-    that its annotation leaves open stay plain JSON."""
-    return _note([sent], [arriving], expected, _Context(is_call))
+class TypeNote(NamedTuple):
+    note: Any
+    """What ``restore_types`` needs, or None if there is nothing to do."""
+    is_complete: bool
+    """Whether every part is known to arrive as it was sent. Otherwise, compare the outcome."""
+
+
+class _Context(NamedTuple):
+    is_call: bool
+    findings: set[bool]
+    """Collects for each column whether it is known to arrive as it was sent."""
+    is_in_record: bool = False
+    """Whether the parts have been through their validators, so that their content must not change."""
+
+
+def note_types(sent: Any, arriving: Any, expected: ExpectedType, *, is_call: bool) -> TypeNote:
+    """Returns the note that turns ``arriving`` into ``sent``. What cannot be restored is left out. Unless the value
+    belongs to a call, the places that its annotation leaves open stay plain JSON."""
+    if is_unchanged(sent, arriving):
+        return TypeNote(None, is_complete=True)
+    context = _Context(is_call, set())
+    try:
+        note = _note([sent], [arriving], expected, context)
+    except Exception:  # noqa: BLE001 - The value is too deep or too odd for this walk.
+        return TypeNote(None, is_complete=False)
+    return TypeNote(note, all(context.findings))
 
 
 def _note(sent: list[Any], arriving: list[Any], expected: ExpectedType, context: _Context) -> Any:
     """Returns the one note that fits all these parts. Raises _NotAlike."""
-    if (expected.is_open and not context.is_call) or is_unchanged(sent, arriving):
+    may_be_builtin = is_builtin(sent[0])
+    if may_be_builtin and is_same_builtin(sent, arriving):
         return None
-    classes = list(zip(map(type, sent), map(type, arriving), strict=True))
+    if (expected.is_open and not context.is_call) or (may_be_builtin and is_unchanged(sent, arriving)):
+        context.findings.add(False)
+        return None
     notes: list[Any] = []
-    for pair in set(classes):
-        sent_class = pair[0]
+    for columns in _split_by_class(sent, arriving):
+        sent_class = type(columns[0][0])
         if sent_class is NoneType:
-            continue
-        selected = list(map(pair.__eq__, classes))
-        columns = list(compress(sent, selected)), list(compress(arriving, selected))
-        if name := scalar_name(sent_class) or _enum_name(sent_class, expected):
-            notes.append(_note_scalars(name, *columns, expected, context))
+            context.findings.add(columns[1][0] is None)
+        elif name := scalar_name(sent_class) or _enum_name(sent_class, expected):
+            note = _note_scalars(name, *columns, expected, context)
+            context.findings.add(_are_scalars_restored(*columns, note, expected, context))
+            notes.append(note)
         else:
             notes.append(_note_containers(*columns, expected, context))
     return _common(notes)
+
+
+def _split_by_class(sent: list[Any], arriving: list[Any]) -> list[_Columns]:
+    """Returns columns whose parts are all sent as one class, and all arrive as one class."""
+    if len(set(map(type, sent))) == len(set(map(type, arriving))) == 1:
+        return [(sent, arriving)]
+    classes = list(zip(map(type, sent), map(type, arriving), strict=True))
+    selections = [list(map(pair.__eq__, classes)) for pair in set(classes)]
+    return [(list(compress(sent, selected)), list(compress(arriving, selected))) for selected in selections]
 
 
 def _common(notes: list[Any]) -> Any:
@@ -117,11 +145,34 @@ def _has_lost_its_zone(sent: Any, arriving: Any) -> bool:
     return _zone_name(arriving.tzinfo) is None and bool(sent.isoformat() == arriving.isoformat())
 
 
+def _are_scalars_restored(
+    sent: list[Any], arriving: list[Any], note: str | None, expected: ExpectedType, context: _Context
+) -> bool:
+    """Returns True if these scalars are known to arrive as they were sent, with the help of their note."""
+    if context.is_in_record:  # There, other content gets a note, and validators must be examined.
+        return not note and type(sent[0]) is type(arriving[0])
+    if note:
+        if not expected.is_open:  # Only at an open place is ``arriving`` their JSON.
+            return False
+        try:
+            arriving = read_scalars(arriving, note)
+        except (LookupError, TypeError, ValueError):
+            return False
+    return type(sent[0]) is type(arriving[0]) and sent == arriving
+
+
 def _note_containers(
     sent: list[Any], arriving: list[Any], expected: ExpectedType, context: _Context
 ) -> dict[str, Any] | None:
     if is_record(sent[0]):
         context = context._replace(is_in_record=True)
+    if fields := _shared_fields(sent, arriving):
+        notes = {
+            f".{name}": _note(*columns, _expected_at(arriving[0], name, expected), context)
+            for name, columns in fields.items()
+        }
+        return _without_empty_notes(notes)
+    context.findings.add(_have_same_steps(sent, arriving))
     is_set = isinstance(sent[0], set | frozenset)
     if isinstance(sent[0], _COLLECTIONS) and isinstance(arriving[0], set | frozenset):
         return _note_sets(sent, arriving, expected, is_changed=is_set and context.is_in_record and sent != arriving)
@@ -130,14 +181,56 @@ def _note_containers(
         note["as"] = "set" if isinstance(sent[0], set) else "frozenset"
     if isinstance(sent[0], Mapping) and isinstance(arriving[0], dict) and not expected.named_children:
         keys = list(map(list, sent)), list(map(list, arriving))
-        note["keys"] = _note(*keys, expected.key_list, _Context(context.is_call))
+        note["keys"] = _note(*keys, expected.key_list, context._replace(is_in_record=False))
     if not is_record(arriving[0]) and not expected.named_children and (parts := _all_parts(sent, arriving)):
         with suppress(_NotAlike):
             note["*"] = _note(*parts, expected.items, context)
     if "*" not in note:
         for step, parts in _parts_by_step(sent, arriving).items():
             note[f".{step}"] = _note(*parts, _expected_at(arriving[0], step, expected), context)
+    return _without_empty_notes(note)
+
+
+def _without_empty_notes(note: dict[str, Any]) -> dict[str, Any] | None:
     return {key: part_note for key, part_note in note.items() if part_note} or None
+
+
+def _shared_fields(sent: list[Any], arriving: list[Any]) -> dict[str, _Columns] | None:
+    """Returns a column for each field of records of one class, or for each key of rows that all have the same."""
+    getter: Any
+    if type(sent[0]) is not type(arriving[0]):
+        return None
+    if is_record(sent[0]) and not _allows_extras(sent[0]):
+        getter = attrgetter
+    elif type(sent[0]) is dict and _are_rows(sent, arriving):
+        getter = itemgetter
+    else:
+        return None
+    getters = {name: getter(name) for name in _parts(arriving[0])}
+    try:
+        return {name: (list(map(get, sent)), list(map(get, arriving))) for name, get in getters.items()}
+    except AttributeError:  # A field may have no value.
+        return None
+
+
+def _are_rows(sent: list[Any], arriving: list[Any]) -> bool:
+    """Returns whether dicts have the same keys, which are text and too few to share a note."""
+    if len(sent[0]) > max(len(sent), MAX_LISTED_PARTS):
+        return False
+    keys = list(chain.from_iterable(sent))
+    return set(map(type, keys)) == {str} and keys == list(sent[0]) * len(sent) == list(chain.from_iterable(arriving))
+
+
+def _have_same_steps(sent: list[Any], arriving: list[Any]) -> bool:
+    """Returns whether lists, tuples or dicts arrive in their own class, with the same length and the same keys."""
+    cls = type(sent[0])
+    if cls not in (list, tuple, dict) or cls is not type(arriving[0]):
+        return False
+    if cls is dict:
+        keys = list(chain.from_iterable(sent))
+        if set(map(type, keys)) - {str} or keys != list(chain.from_iterable(arriving)):
+            return False
+    return list(map(len, sent)) == list(map(len, arriving))
 
 
 def _note_sets(
@@ -155,7 +248,7 @@ def _note_sets(
     if not expected.items.is_open and not all(map(expected.items.member_for, items)):
         return None
     lists = list(map(list, sent))
-    note = _note(lists, msgspec.to_builtins(lists, enc_hook=str), ANYTHING, _Context(is_call=True)) or {}
+    note = _note(lists, msgspec.to_builtins(lists, enc_hook=str), ANYTHING, _Context(True, set())) or {}
     return note | {"as": "set" if isinstance(arriving[0], set) else "frozenset"}
 
 
@@ -173,15 +266,6 @@ def _all_parts(sent: list[Any], arriving: list[Any]) -> _Columns | None:
 
 
 def _parts_by_step(sent: list[Any], arriving: list[Any]) -> Mapping[str | int, _Columns]:
-    getter: Any = None
-    if type(sent[0]) is type(arriving[0]) is dict and len(set(map(tuple, sent + arriving))) == 1:
-        getter = itemgetter
-    elif type(sent[0]) is type(arriving[0]) and is_record(sent[0]) and not _allows_extras(sent[0]):
-        getter = attrgetter
-    with suppress(AttributeError):  # A field may have no value.
-        if getter and all(type(step) is str for step in _parts(arriving[0])):
-            getters = {step: getter(step) for step in _parts(arriving[0])}
-            return {step: (list(map(get, sent)), list(map(get, arriving))) for step, get in getters.items()}
     by_step: dict[str | int, _Columns] = defaultdict(lambda: ([], []))
     for paired_parts in map(_paired_parts, sent, arriving):
         for step, (sent_part, arriving_part) in paired_parts.items():
@@ -293,15 +377,23 @@ def _restore_scalar(value: Any, data: Any, note: str, expected: ExpectedType) ->
 
 def read_scalar(data: Any, note: str) -> Any:
     """Converts a JSON value to the standard type that the note names."""
+    return read_scalars([data], note)[0]
+
+
+def read_scalars(column: list[Any], note: str) -> list[Any]:
     name, _, zone_name = note.partition(" ")
     if name in _LATE_SCALARS:
-        return getattr(import_module(_LATE_SCALARS[name]), name)(data)
-    value: Any = msgspec.convert(data, _SCALARS[name], strict=False)
+        return list(map(getattr(import_module(_LATE_SCALARS[name]), name), column))
+    values: list[Any] = msgspec.convert(column, _SCALAR_LISTS[name], strict=False)
     if not zone_name:
-        return value
+        return values
     zone = import_module("zoneinfo").ZoneInfo(zone_name)
+    return [_in_zone(value, zone) for value in values]
+
+
+def _in_zone(value: Any, zone: Any) -> Any:
     in_zone = value.replace(tzinfo=zone)  # Unlike a conversion, this keeps a time that the clocks skip.
-    if value.tzinfo is None or in_zone.utcoffset() == value.utcoffset() or name == "time":
+    if value.tzinfo is None or in_zone.utcoffset() == value.utcoffset() or isinstance(value, time):
         return in_zone
     return value.astimezone(zone)
 
