@@ -139,6 +139,26 @@ print(heard(60))
     assert output.splitlines() == ["['invites']", "[]", "['invites']", "['due']"]
 
 
+def test_a_burst_of_commits_is_announced_whole_in_few_notifications(shop: Shop, database: Database) -> None:
+    output = shop.runs(
+        """
+listener = connection.copy()
+with listener.cursor() as cursor:
+    cursor.execute("LISTEN postroom")
+with transaction.atomic():
+    for number in range(100):
+        invite(f"{number}@x")
+counts = []
+for notification in listener.connection.notifies(timeout=60):
+    counts.append(int(notification.payload.split()[1]))
+    if sum(counts) >= 100:
+        break
+print(sum(counts), len(counts) < 50)
+"""
+    )
+    assert output.split() == ["100", "True"]
+
+
 @pytest.mark.slow
 def test_what_an_earlier_broker_has_not_got_goes_first(shop: Shop) -> None:
     shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **BROKER_DOWN)

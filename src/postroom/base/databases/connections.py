@@ -39,10 +39,11 @@ class ConnectionTarget(Struct, frozen=True):
             superuser = getattr(connection.get_settings(), "is_superuser", None)
             return cls(host, port, login.database, login.user, is_superuser=superuser == "on")
         info: Any = getattr(connection, "info", None)
-        if not hasattr(info, "dbname"):
+        database = getattr(info, "dbname", None)
+        if database is None:
             return cls()
         superuser = info.parameter_status("is_superuser")
-        return cls(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
+        return cls(info.host, info.port, database, info.user, is_superuser=superuser == "on")
 
 
 class DatabaseKind(StrEnum):

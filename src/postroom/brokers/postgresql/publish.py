@@ -35,6 +35,11 @@ TASK_TIMEOUT: Final = 5.0
 EXIT_TIMEOUT: Final = 1.0
 """Seconds that an exiting process waits for its pending notifications to be sent."""
 
+BURST_GAP: Final = 0.002
+"""The application's commits are a burst if they follow each other within so many seconds."""
+BURST_INTERVAL: Final = 0.005
+"""Seconds between the notifications for a burst. One for each commit would cost half as much as the enqueue."""
+
 _NEW: Final = "unnest($1::float8[], $2::text[], $3::text[], $4::text[], $5::bytea[], $6::float8[])"
 _COLUMNS: Final = "published, lane, id, headers, body"
 _ROWS: Final = f"{_NEW} AS new ({_COLUMNS}, delay)"
@@ -55,6 +60,8 @@ _RECONNECT_STATES: Final = ("25006", "42P01", "3F000", "57P01", "57P03")
 _T = TypeVar("_T")
 _Task = PublishCall | Callable[[], None] | str
 """Work for the thread: a call to publish, a function to run, or the payload of a notification."""
+_Commit = tuple[Sequence[str], float | None]
+"""The arguments of ``notify``."""
 
 
 class PostgreSQLPublisher(TablePublisher):
@@ -67,8 +74,18 @@ class PostgreSQLPublisher(TablePublisher):
         self._thread: ServiceThread[_Task] = ServiceThread(
             "postroom-publisher", self._work, self._link.close, IDLE_TIMEOUT
         )
+        self._bursts: ServiceThread[_Commit] = ServiceThread("postroom-notifier", self._announce_burst, lambda: None)
+        self._burst_ends = 0.0
         self._names = server.shown, server.shown
-        process_hooks.disconnecting_at_exit[self._thread] = lambda thread: thread.close(EXIT_TIMEOUT)
+        process_hooks.disconnecting_at_exit[self] = PostgreSQLPublisher._close_at_exit
+
+    def close(self) -> None:
+        self._bursts.close(EXIT_TIMEOUT)
+        super().close()
+
+    def _close_at_exit(self) -> None:
+        self._bursts.close(EXIT_TIMEOUT)
+        self._thread.close(EXIT_TIMEOUT)
 
     def declare(self, queue: str) -> None:
         """Has the publisher's thread create the queue if it does not exist, ignoring database errors. Does not block,
@@ -79,6 +96,25 @@ class PostgreSQLPublisher(TablePublisher):
     def notify(self, lanes: Sequence[str], due: float | None) -> None:
         """Wakes the consumers of events that another connection has published. ``lanes`` has each event's lane or
         stream, and ``due`` is by ``time.monotonic``. Does not block."""
+        now = time.monotonic()
+        is_burst = now < self._burst_ends
+        self._burst_ends = now + BURST_GAP
+        if is_burst:
+            self._bursts.put((lanes, due))
+        else:
+            self._announce(lanes, due)
+
+    def _announce_burst(self, commits: list[_Commit]) -> None:
+        """Announces these commits together, and lets the next ones gather. The publisher's own thread cannot pause,
+        because callers wait for it."""
+        lanes_by_due: dict[float | None, list[str]] = {}
+        for lanes, due in commits:
+            lanes_by_due.setdefault(due, []).extend(lanes)
+        for due, lanes in lanes_by_due.items():
+            self._announce(lanes, due)
+        sleep(BURST_INTERVAL)
+
+    def _announce(self, lanes: Sequence[str], due: float | None) -> None:
         for lane, events in Counter(lanes).items():
             if payload := _payload(lane, events, due):
                 self._thread.put(payload)
