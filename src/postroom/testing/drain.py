@@ -103,22 +103,23 @@ class Drain(InlineConsumer):
         """Runs the handlers, with the broker's clock frozen, until no event is left, and returns the counts. Raises
         PostroomError if events keep coming and, with ``raises``, what a handler or a function of ``on_buried``
         raised."""
-        with self.broker.frozen(), closing(self._loop), loop_for_drain() as handlers_loop:
+        with self.broker.frozen(), closing(self), loop_for_drain() as handlers_loop:
             current_loop.set(handlers_loop)
             running_drain.set(self)
             try:
                 self._hold_timers()
-                self._loop.run_until_complete(self.open([]))
+                self._join_broker()
                 self.run()
             finally:
                 self._log.write_history()
                 paused_queues = [queue for queue, _ in self._paused]
                 self._return_paused()
-                for queue, timer in self._held or ():
+                while self._held:
+                    queue, timer = self._held.pop(0)
                     self.broker.put(queue, [timer.message], timer.ready_at - self.broker.clock())
         if self._error is not None:
             raise self._error
-        if self._only is None:
+        if self._only is None and not self._is_eager:
             assigned = registry.assignments()
             others = {
                 name: self.broker.figures(name)
@@ -128,6 +129,13 @@ class Drain(InlineConsumer):
             self.drained.left = sum(figures.ready + (figures.delayed or 0) for figures in others.values())
             self.drained.left += sum(queue not in others for queue in paused_queues)
         return self._counted()
+
+    def _join_broker(self) -> None:
+        self._loop.run_until_complete(self.open([]))
+
+    def close(self) -> None:
+        super().close()
+        self._loop.close()
 
     def release_held(self) -> None:
         """Returns the prefetched events to the broker. A handler may call it, because the drain's loop stands still
@@ -229,13 +237,7 @@ class Drain(InlineConsumer):
     def _follow_pauses(self) -> bool:
         """Gives back the prefetched events of the queues whose pauses have changed, and returns whether there are
         such queues. They must be served again."""
-        with self.broker.lock:
-            versions = {
-                name: control.version
-                for name, controls in self.broker.controls.by_queue.items()
-                for control in controls.rows.values()
-                if control.setting is Setting.PAUSED
-            }
+        versions = self._read_pause_versions()
         changed = [name for name, version in versions.items() if version != self._pause_versions.get(name)]
         self._pause_versions = versions
         for name in changed:
@@ -243,6 +245,15 @@ class Drain(InlineConsumer):
                 self._subscriptions.unsubscribe(queue)
                 queue.declaration = self._declaration(registry.assignments()[name])
         return bool(changed)
+
+    def _read_pause_versions(self) -> dict[str, int]:
+        with self.broker.lock:
+            return {
+                name: control.version
+                for name, controls in self.broker.controls.by_queue.items()
+                for control in controls.rows.values()
+                if control.setting is Setting.PAUSED
+            }
 
     def _declaration(self, assignment: Assignment) -> QueueDeclaration:
         """Returns a queue's declaration without prefetch limits, batch delays, limits and rates, which would only

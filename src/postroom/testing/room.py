@@ -40,6 +40,7 @@ from .drain import Drain
 from .drained import Drained
 from .fault_mode import Faults
 from .faulty_drain import FaultyDrain
+from .lasting_drain import LastingDrain
 from .schedules import InlineSchedules
 from .transaction import ClassTransaction, TestTransaction
 from .workers import InlineWorkers
@@ -88,6 +89,7 @@ class PostroomFixture:
             drain=partial(self.drain, raises=False), drain_eagerly=self._drain_eagerly, commit=self._commit_eagerly
         )
         self._schedules = InlineSchedules(broker)
+        self._lasting_drain: LastingDrain | None = None
         self._pid = os.getpid()
         broker.on_request = self.answer
         broker.on_publish = self.record
@@ -195,8 +197,19 @@ class PostroomFixture:
 
     def _drain_eagerly(self) -> None:
         with self._workers.draining():  # An import may enqueue.
-            load_handlers()
-        self._drain(raises=True, timeouts=False, is_eager=True)
+            if Faults.active:
+                load_handlers()
+                self._drain(raises=True, timeouts=False, is_eager=True)
+                return
+            if self._lasting_drain is None or not self._lasting_drain.can_resume():
+                self._end_lasting_drain()
+                load_handlers()
+                self._lasting_drain = LastingDrain(self._broker, self._commit_eagerly)
+            handler_context().run(self._lasting_drain.drain)
+
+    def _end_lasting_drain(self) -> None:
+        if self._lasting_drain is not None:
+            self._lasting_drain.end()
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """Runs the jobs like ``drain``, for async tests. Async jobs and lifespans run on the caller's event
@@ -274,6 +287,7 @@ class PostroomFixture:
         try:
             self.commits.end()
         finally:
+            self._end_lasting_drain()
             self._transaction.close()
             del self._broker.on_request, self._broker.on_publish
             self._broker.reset()

@@ -95,6 +95,10 @@ class MemorySession(HoldingSession):
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
+        self.resume()
+
+    def resume(self) -> None:
+        """Joins the broker, for the first time or after ``suspend``."""
         self.thread = threading.get_ident()
         with self._broker.lock:
             self.number = self._broker.next_number()
@@ -396,11 +400,18 @@ class MemorySession(HoldingSession):
     # Closing
 
     async def close(self) -> None:
+        self.suspend()
+        self._subscriptions.clear()
+
+    def suspend(self) -> None:
+        """Leaves the broker, but remembers the subscriptions, which ``resume`` puts in force again."""
         with self._broker.lock:
-            self._subscriptions.clear()
+            subscriptions = self._subscriptions
+            self._subscriptions = {}
             if self in self._broker.sessions:
                 self._take_from_lines()  # This last round takes nothing, but stores the delays of retries.
         self._leave(has_crashed=False)
+        self._subscriptions = subscriptions
 
     def crash(self) -> None:
         """Simulates SIGKILL: the held events are requeued with one more return, and the listener gets no calls."""

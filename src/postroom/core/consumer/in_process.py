@@ -91,6 +91,7 @@ def run(
     announce_and_log("ready")
     with serving_context:
         consumer.run()
+        consumer.close()
         health_pages.check = None
         housekeeping.stop(is_shutdown=True)
         was_stopped_by_signal = drain_future.cancel()

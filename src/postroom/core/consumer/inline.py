@@ -103,13 +103,19 @@ class InlineConsumer:
             while (callback := self._wait(self._next_callback())) is not None:
                 callback()
         finally:
-            self._wait(self._disconnect())
+            self._leave_broker()
             try:
                 for report in self.reports.values():
                     report.runner.stop()
             finally:
-                self._scoreboard.close()
                 self._lifespans.stop()
+
+    def _leave_broker(self) -> None:
+        self._wait(self._disconnect())
+
+    def close(self) -> None:
+        """Frees this consumer's memory, after ``run`` has returned."""
+        self._scoreboard.close()
 
     def stop(self) -> None:
         """Stops taking events. ``run`` returns once the current ones are settled. Call this on the loop."""
@@ -146,7 +152,7 @@ class InlineConsumer:
         outcomes = self.outcomes
         self.outcomes = []
         self.settle(outcomes)
-        while self._finish_task is None or not self._finish_task.done():
+        while not self._has_ended():
             if self._hook_calls:
                 return self._hook_calls.popleft()
             if not self._is_stopping:
@@ -159,6 +165,9 @@ class InlineConsumer:
             self._wakeup.clear()
             await self._wakeup.wait()
         return None
+
+    def _has_ended(self) -> bool:
+        return self._finish_task is not None and self._finish_task.done()
 
     async def _prepare_start(self, queue: QueueState, events: list[InFlightEvent]) -> bool:
         """Marks the events as running, and records their start. If that fails, puts them back and returns False."""

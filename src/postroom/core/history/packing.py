@@ -22,6 +22,9 @@ MAX_BYTES: Final = 256_000  # of one segment before it is compressed, unless it 
 DETAILS: Final = "\0details"
 """The key of the segments from which something may have to be erased."""
 
+_BUCKET_BOUNDS: Final = [(bucket << 32) // BUCKETS for bucket in range(BUCKETS + 1)]
+"""The buckets divide the range of 32-bit hashes evenly."""
+
 
 class _Duration(Struct, array_like=True, gc=False):
     """The beginning of a ``RecordedAttempt``."""
@@ -125,6 +128,5 @@ def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
         }
     hashes = sorted(map(zlib.crc32, map(str.encode, keys)))
     packed = struct.pack(f">{len(hashes)}I", *hashes)
-    # The buckets divide the range of 32-bit hashes evenly, and each hash takes 4 bytes.
-    bounds = [4 * bisect_left(hashes, (bucket << 32) // BUCKETS) for bucket in range(BUCKETS + 1)]
+    bounds = [4 * bisect_left(hashes, bound) for bound in _BUCKET_BOUNDS]  # Each hash takes 4 bytes.
     return [packed[start:end] for start, end in pairwise(bounds)]
