@@ -31,7 +31,7 @@ Entry = int | str
 """The number of an event, or the name of a line."""
 
 
-class Fifo(Struct, array_like=True):
+class Fifo(Struct, array_like=True, gc=False):
     """Waiting entries: ``front``, then the pages from ``first_page`` up to ``next_page``, then ``back``."""
 
     front: list[Entry] = []
@@ -51,7 +51,7 @@ class Deferral(StrEnum):
     DEBOUNCE = "debounce"
 
 
-class UniqueWinner(Struct, array_like=True):
+class UniqueWinner(Struct, array_like=True, gc=False):
     """The event with which new events of a unique key are compared. ``since`` is when the debounce began."""
 
     number: int
@@ -63,7 +63,7 @@ class UniqueWinner(Struct, array_like=True):
     priority: int = 0
 
 
-class Line(Struct, array_like=True):
+class Line(Struct, array_like=True, gc=False):
     """The waiting and the running events of the queue, a tenant or a key."""
 
     parent: str = QUEUE
@@ -101,7 +101,7 @@ class Line(Struct, array_like=True):
         return max(self.next_start, self.deferred_until, self.held_until)
 
 
-class KeyState(Struct, array_like=True):
+class KeyState(Struct, array_like=True, gc=False):
     """A summary of a busy line. The head stores it, so that a report needs no other row."""
 
     count: int
@@ -144,7 +144,7 @@ class Head(Struct, array_like=True):
     """How many events wait in paused lines."""
 
 
-class HeldEvent(Struct, array_like=True, frozen=True):
+class HeldEvent(Struct, array_like=True, gc=False, frozen=True):
     """An event that a session holds, with all that is needed to put it back into its line."""
 
     path: LinePath
@@ -158,7 +158,7 @@ HeldEvents = dict[int, HeldEvent]
 """The events that one session holds, by number."""
 
 
-class RowChange(Struct, frozen=True):
+class RowChange(Struct, frozen=True, gc=False):
     """A change of one row. A ``state`` of None deletes it. ``timer`` is when the line must be looked at again."""
 
     key: str
@@ -225,7 +225,8 @@ class RowCache:
     def get(self, key: str, decoder: "msgpack.Decoder[T]", default_state: bytes) -> T:
         """Returns a row's value. A row that does not exist has the state ``default_state``."""
         if key not in self._decoded:
-            self.load([key])
+            if key not in self._stored:
+                self.load([key])
             state, _ = self._stored[key]
             self._decoded[key] = decoder.decode(state or default_state)
         value = self.used[key] = self._decoded[key]

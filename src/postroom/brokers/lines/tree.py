@@ -1,5 +1,6 @@
 """The stored lines of one queue: which of them are open, where each waits in its parent, and their timers."""
 
+import heapq
 from collections.abc import Iterable
 from typing import Final
 
@@ -74,8 +75,8 @@ class LineTree:
         line = self.line(name)
         if line.deferral is not None and line.deferred_until <= self.now:
             self.end_deferral(line)
-        priorities = line.waiting.keys() - line.offered
-        if priorities and self._is_open(name, line):
+        if not line.offered.issuperset(line.waiting) and self._is_open(name, line):
+            priorities = line.waiting.keys() - line.offered
             for priority in priorities:
                 self.fifos(line.parent).append(priority, name)
             line.offered |= priorities
@@ -147,7 +148,9 @@ class LineTree:
         """Ends the round, and returns the rows to store. If there are any, the last one is the head. With
         ``force_head``, the head is stored even if nothing has changed."""
         for name, value in list(self.rows.used.items()):
-            if isinstance(value, Line):
+            if isinstance(value, Line) and (
+                value.deferral is not None or not value.offered.issuperset(value.waiting)
+            ):
                 self.offer(name)  # Its timer may be due, and is about to be replaced.
         rows = []
         for key, value in self.rows.used.items():
@@ -157,15 +160,25 @@ class LineTree:
                 change = self._save_collection(key, value)
             if change is not None:
                 rows.append(change)
+        self._update_busiest()
         self.rows.end_round()
-        busiest = sorted(self.head.busiest.items(), key=_busiest_first)
-        self.head.busiest = dict(busiest[:MAX_BUSIEST])
         self.limits.load([QUEUE, *self.head.busiest])  # The report needs them after the round.
         if not rows and not force_head and msgpack.encode(self.head) == self._saved_head:
             return []
         self.head.saved_at = self.now
         self._saved_head = msgpack.encode(self.head)
         return [*rows, RowChange(HEAD, self._saved_head)]
+
+    def _update_busiest(self) -> None:
+        """Chooses the busiest keys among the earlier ones and the lines of this round."""
+        lines = {name: line for name, line in self.rows.used.items() if isinstance(line, Line)}
+        earlier_states = self.head.busiest
+        ranks = [(-state.count, name) for name, state in earlier_states.items() if name not in lines]
+        ranks += [(-line.count, name) for name, line in lines.items() if line.count and line.parent == QUEUE]
+        self.head.busiest = {
+            name: _summarize(lines[name]) if name in lines else earlier_states[name]
+            for _, name in heapq.nsmallest(MAX_BUSIEST, ranks)
+        }
 
     def _save_collection(self, key: str, collection: object) -> RowChange | None:
         """Saves a row that is not a line, such as a page or a hand. An empty one is deleted."""
@@ -176,23 +189,12 @@ class LineTree:
         return self.rows.save(key, None)
 
     def _save_line(self, name: str, line: Line) -> RowChange | None:
-        """Saves a line, and updates its summary in the head. A line that is not in use is deleted."""
+        """Saves a line, and updates the head's timer. A line that is not in use is deleted."""
         if self.limits.version:
             self._update_paused_count(name, line)
         timer = self._calculate_timer(name, line)
         if timer is not None:
             self.head.next_timer = min(self.head.next_timer, timer)
-        if line.count and line.parent == QUEUE:
-            self.head.busiest[name] = KeyState(
-                count=line.count,
-                running=sum(line.running.values()),
-                next_start=line.next_start,
-                deferral=line.deferral,
-                deferred_until=line.deferred_until,
-                held_until=line.held_until,
-            )
-        else:
-            self.head.busiest.pop(name, None)
         is_in_use = line.waiting or line.count or line.running or line.offered or timer is not None
         if is_in_use:
             return self.rows.save(name, line, timer)
@@ -219,9 +221,15 @@ class LineTree:
         return min(line.closed_until, self.now + max(self._retry_check, interval))
 
 
-def _busiest_first(item: tuple[str, KeyState]) -> tuple[int, str]:
-    name, state = item
-    return -state.count, name
+def _summarize(line: Line) -> KeyState:
+    return KeyState(
+        count=line.count,
+        running=sum(line.running.values()),
+        next_start=line.next_start,
+        deferral=line.deferral,
+        deferred_until=line.deferred_until,
+        held_until=line.held_until,
+    )
 
 
 def leaf(path: LinePath) -> str:
