@@ -19,6 +19,7 @@ from tests.extensions.flows.model.histories import (
     Outage,
     Pause,
     Requeue,
+    Stop,
     Twice,
 )
 from tests.extensions.flows.model.programs import (
@@ -40,6 +41,8 @@ from tests.extensions.flows.model.world import play, play_all
 BROKEN = Program((Step(), Step(behaviour="broken")))
 IDLE = 1000
 """An incident after this many ticks happens when no event is left."""
+LINGERING_SEED = 5
+"""With this seed, the world often lets other events run while a flow lingers."""
 
 REGRESSIONS = {
     "an async flow catches a timeout": (Program((Wait(seconds=60),), is_async=True), History()),
@@ -131,6 +134,18 @@ def test_any_program_survives_any_history(examples):
 def test_an_order_survives_a_fault_at_any_point(fault, interval):
     ticks = play(ORDER, History((Notify(),))).ticks
     play_all([(ORDER, History((Notify(), fault(after)))) for after in range(0, ticks, interval)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("incident", [Crash, LostAnswer, Outage, Twice, Stop, Cancel])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_flow_that_lingers_survives_an_incident_at_any_point(incident, is_async):
+    waits = Parallel(("works",), how="job"), Children((Program((Step(),)),)), Parallel(("works", "broken"))
+    program = Program((Try((*waits, Step()), handler=(Step(),), cancellation=True),), is_async=is_async)
+    played = play(program, History(seed=LINGERING_SEED, lingers=True))
+    assert played.deliveries < play(program, History(seed=LINGERING_SEED)).deliveries
+    ticks = range(0, played.ticks, long_runs.size(3, 1))
+    play_all([(program, History((incident(after),), LINGERING_SEED, lingers=True)) for after in ticks])
 
 
 @pytest.mark.slow

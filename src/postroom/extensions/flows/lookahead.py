@@ -16,13 +16,15 @@ from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
 from .definition import Definition, StepOptions
-from .execution import Execution, Pause, Step
+from .execution import Execution, Pause
 from .fingerprint import details_in
 from .functions import mentioned_in
 from .history import LenientHistory
 from .journal import Journal, LeaveFunction
+from .lingering import Operation
 from .lost_result import USES
 from .step_call import StepCall
+from .step_keys import Step
 from .steps import ParallelItems
 
 MAX_GUESSES: Final = 1000
@@ -91,19 +93,20 @@ class Lookahead(Execution):
 
     def _collect(
         self, items: ParallelItems, call: StepCall, name: str, row: ResultRow | None, return_exceptions: bool
-    ) -> list[Any]:
+    ) -> Operation[list[Any]]:
         self._count(row)
         if row is not None:
-            return super()._collect(items, call, name, row, return_exceptions=return_exceptions)
+            return (yield from super()._collect(items, call, name, row, return_exceptions=return_exceptions))
         self.has_guessed = True
         return [self._guess] * len(items.payloads)
 
-    def sleep(self, pause: Pause, site: str) -> None:
+    def sleep(self, pause: Pause, site: str) -> Operation[None]:
         name, row = self._history.next_sleep()
         self._count(row)
         if not isinstance(pause, Guess) and self._would_be_cut_short(name, pause, site):
             self.shortened_sleep = row
         self._check_cancelled(name, is_over=True)
+        yield from ()  # A lookahead never waits.
 
     def _await_running_steps(self, items: ParallelItems, name: str) -> None:
         """Does nothing, because a lookahead compensates nothing."""

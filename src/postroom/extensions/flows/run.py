@@ -16,9 +16,10 @@ from postroom.extend import Api, Queue, Specification, current_attempt
 from . import steps
 from .definition import StepOptions
 from .exactly_once import in_async_transaction
-from .execution import Execution, Pause, Step
+from .execution import Execution, Pause
 from .failure import FAILURES, check_attempts
 from .functions import check, is_async
+from .lingering import Operation, complete, complete_async
 from .step_context import (
     call_in_thread,
     call_step,
@@ -28,6 +29,7 @@ from .step_context import (
     idempotent_async,
     unless_cut_short,
 )
+from .step_keys import Step
 from .timeouts import is_under_timeout
 
 P = ParamSpec("P")
@@ -90,29 +92,30 @@ class _Operations:
             self._execution.refuse(f"must give a step on queue {queue.name!r} one payload: run.step(QUEUE, payload)")
         return args
 
-    def _each(self, function: Any, values: list[Any], once: bool, return_exceptions: bool) -> list[Any]:
+    def _each(self, function: Any, values: list[Any], once: bool, return_exceptions: bool) -> Operation[list[Any]]:
         if isinstance(function, Queue):
             items = steps.in_queue(function, values, once=once, options=self._options)
         else:
             check(function, may_be_async=True)
             calls = [partial(function, value) for value in values]
             items = steps.of_function(self._execution.definition, function, calls, once=once, options=self._options)
-        return self._execution.parallel(items, return_exceptions=return_exceptions)
+        return (yield from self._execution.parallel(items, return_exceptions=return_exceptions))
 
-    def _all(self, calls: Sequence[Callable[[], Any]], once: bool, return_exceptions: bool) -> list[Any]:
+    def _all(self, calls: Sequence[Callable[[], Any]], once: bool, return_exceptions: bool) -> Operation[list[Any]]:
         items = steps.of_calls(self._execution.definition, calls, once=once, options=self._options)
-        return self._execution.parallel(items, return_exceptions=return_exceptions)
+        return (yield from self._execution.parallel(items, return_exceptions=return_exceptions))
 
-    def _job(self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Any:
+    def _job(self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Operation[Any]:
         """Returns the result of a job or a flow that runs in its own queue."""
         call = partial(function, *args, **kwargs)
         items = steps.of_function(self._execution.definition, function, [call], once=once, options=self._options)
-        return self._execution.parallel(items, return_exceptions=False)[0]
+        (result,) = yield from self._execution.parallel(items, return_exceptions=False)
+        return result
 
-    def _sleep(self, seconds: Pause, parts: dict[str, float], site: str) -> None:
+    def _sleep(self, seconds: Pause, parts: dict[str, float], site: str) -> Operation[None]:
         if parts and isinstance(seconds, int | float):
             seconds = timedelta(seconds=seconds)
-        self._execution.sleep(cast(timedelta, seconds) + timedelta(**parts) if parts else seconds, site)
+        yield from self._execution.sleep(cast(timedelta, seconds) + timedelta(**parts) if parts else seconds, site)
 
 
 class Run(_Operations):
@@ -166,7 +169,7 @@ class Run(_Operations):
         execution = self._execution
         with execution:
             if not execution.runs_in_place(function, args, kwargs, self._options):
-                return self._job(function, args, kwargs, once=once)
+                return complete(self._job(function, args, kwargs, once=once))
             step = execution.find_step(function, args, kwargs, self._options, once=once)
             if step.row is None:
                 execution.leave_if_due(step, function)
@@ -174,7 +177,7 @@ class Run(_Operations):
                 act = partial(unless_cut_short, partial(function, *args, **kwargs))
                 try:
                     check_attempts(current_attempt(), self._options.retries)
-                    with idempotent(partial(execution.use_key, step)):
+                    with idempotent(partial(execution.keys.use, step)):
                         result = execution.run_once(step, act) if once else execution.encode(step, act())
                 except FAILURES as error:
                     execution.fail(step, error)
@@ -220,7 +223,7 @@ class Run(_Operations):
         """
         values = steps.listed(items)  # a generator may run steps of its own
         with self._execution:
-            return self._each(function, values, once=once, return_exceptions=return_exceptions)
+            return complete(self._each(function, values, once=once, return_exceptions=return_exceptions))
 
     def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
         """Calls different functions in parallel, like ``each``: ``run.all(partial(resize, a), partial(scan, a))``.
@@ -229,7 +232,7 @@ class Run(_Operations):
             *calls: The functions, with their arguments bound by ``functools.partial``.
         """
         with self._execution:
-            return self._all(calls, once=once, return_exceptions=return_exceptions)
+            return complete(self._all(calls, once=once, return_exceptions=return_exceptions))
 
     def sleep(self, /, seconds: Pause = 0, **parts: float) -> None:
         """Suspends the flow for up to a year, as in ``run.sleep(days=1)``. The flow occupies no worker meanwhile.
@@ -239,7 +242,7 @@ class Run(_Operations):
             **parts: The keyword arguments of ``timedelta``.
         """
         with self._execution:
-            self._sleep(seconds, parts, _call_site())
+            complete(self._sleep(seconds, parts, _call_site()))
 
     @overload
     def wait_for(self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...
@@ -325,7 +328,7 @@ class AsyncRun(_Operations):
     ) -> Any:
         execution = self._execution
         if not execution.runs_in_place(function, args, kwargs, self._options):
-            return await self._blocking(self._job, function, args, kwargs, once)
+            return await self._waiting(self._job(function, args, kwargs, once))
         with execution:
             await self._refuse_overlap()
             step = execution.find_step(function, args, kwargs, self._options, once=once)
@@ -374,15 +377,22 @@ class AsyncRun(_Operations):
             # A lambda, or an async function behind a decorator, returns what is to be awaited.
             return execution.encode(step, await value if inspect.isawaitable(value) else value)
 
-        async with idempotent_async(partial(execution.use_key, step)):
+        async with idempotent_async(partial(execution.keys.use, step)):
             return await call_step(current_attempt(), call, self._options.timeout or execution.definition.timeout)
 
     async def _blocking(self, act: Callable[..., T], *arguments: Any) -> T:
-        execution = self._execution
-        with execution:
-            await self._refuse_overlap()
-            execution.is_under_timeout = await is_under_timeout(execution.function_call)
+        with self._execution:
+            await self._prepare_to_suspend()
             return await call_in_thread(partial(act, *arguments))
+
+    async def _waiting(self, operation: Operation[T]) -> T:
+        with self._execution:
+            await self._prepare_to_suspend()
+            return await complete_async(operation)
+
+    async def _prepare_to_suspend(self) -> None:
+        await self._refuse_overlap()
+        self._execution.is_under_timeout = await is_under_timeout(self._execution.function_call)
 
     @overload
     async def each(
@@ -428,15 +438,15 @@ class AsyncRun(_Operations):
         self, function: Any, items: Iterable[Any], /, *, once: bool = False, return_exceptions: bool = False
     ) -> list[Any]:
         """Runs a step for each item in parallel, as ``Run.each`` does."""
-        return await self._blocking(self._each, function, steps.listed(items), once, return_exceptions)
+        return await self._waiting(self._each(function, steps.listed(items), once, return_exceptions))
 
     async def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
         """Runs several steps in parallel, as ``Run.all`` does."""
-        return await self._blocking(self._all, calls, once, return_exceptions)
+        return await self._waiting(self._all(calls, once, return_exceptions))
 
     async def sleep(self, /, seconds: Pause = 0, **parts: float) -> None:
         """Suspends the flow for a time, as ``Run.sleep`` does."""
-        await self._blocking(self._sleep, seconds, parts, _call_site())
+        await self._waiting(self._sleep(seconds, parts, _call_site()))
 
     @overload
     async def wait_for(self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...

@@ -29,10 +29,11 @@ from postroom.extend import (
 )
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
+from .fingerprint import details_in
 from .functions import as_json
 from .machine import CancelInput, FollowUp
 from .messages import FlowCancellation, FlowNotification, Signal, Timeout, Timer, message_for
-from .record import NOTIFIED, StoredFlow
+from .record import NOTIFIED, FlowRecord, StoredFlow
 from .running_steps import interrupt_items
 from .store import FlowStore, seconds_until
 
@@ -258,10 +259,23 @@ def cancel(store: FlowStore, signal: FlowCancellation, request: str, stored: Sto
 
 def _interrupt_parallel_step(store: FlowStore, flow: str, stored: StoredFlow) -> None:
     """Interrupts the functions and jobs for which a cancelled flow waits. Its child flows get signals instead."""
-    suspension = stored.record.suspension
-    if suspension.items and stored.record.cancelled_at == suspension.operation:
+    step = _awaited_parallel_step(store, flow, stored.record)
+    if step and stored.record.cancelled_at in ("", step):
         queues = [queue for queue in current().registry.assignments if not has_flow(queue)]
-        interrupt_items(store, flow, suspension.operation, queues)
+        interrupt_items(store, flow, step, queues)
+
+
+def _awaited_parallel_step(store: FlowStore, flow: str, record: FlowRecord) -> str:
+    """Returns the name of the parallel step for which a flow waits, or an empty string. If the flow has lingered for
+    it, only the checkpoints tell."""
+    if record.suspension.operation:
+        return record.suspension.operation if record.suspension.items else ""
+    latest = next(iter(store.results.latest_steps(flow, limit=1, max_bytes=0)), None)
+    if latest is None or not details_in(latest.source).seed:
+        return ""
+    if latest.state == StepState.FAILED:  # It is abandoned.
+        return latest.step
+    return "" if store.is_complete(flow, latest.step, msgspec.json.decode(latest.body, type=int)) else latest.step
 
 
 def _keeps_running(store: FlowStore, flow: str) -> bool:

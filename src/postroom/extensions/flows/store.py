@@ -205,6 +205,10 @@ class FlowStore:
         last = self.results.last_items(flow, list(awaited))
         return any(last.get(step, 0) > taken for step, taken in awaited.items())
 
+    def is_complete(self, flow: str, step: str, count: int) -> bool:
+        """Returns whether all ``count`` items of a parallel step have a result."""
+        return is_complete(self.results.table, self.queue, flow, step, count)
+
     def _is_ready(self, flow: str, stored: StoredFlow) -> bool:
         assert stored.state in SUSPENDED
         record = stored.record
@@ -212,7 +216,7 @@ class FlowStore:
         if not suspension.operation or record.cancelled_at == suspension.operation:
             return True
         if suspension.items:
-            return is_complete(self.results.table, self.queue, flow, suspension.operation, suspension.items)
+            return self.is_complete(flow, suspension.operation, suspension.items)
         if not suspension.notifications:
             return False
         if self.is_notified(flow, record):

@@ -45,6 +45,7 @@ _CHANGE_SOURCE: Final = f"""
 UPDATE results SET source = %s WHERE {OF_EVENT} AND step = %s AND item = 0 AND state = %s AND source = %s
 """  # noqa: S608
 _ITEMS: Final = f"SELECT item FROM results WHERE {OF_EVENT} AND step = %s AND item >= %s ORDER BY item LIMIT %s"  # noqa: S608
+_ITEM_ROWS: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND step = %s AND item > 0"  # noqa: S608
 _LAST_ITEM: Final = f"""
 SELECT MAX(item), MAX(CASE WHEN source = %s THEN 1 ELSE 0 END) FROM results WHERE {OF_EVENT} AND step = %s
 """  # noqa: S608
@@ -134,6 +135,10 @@ class FlowRows(Results):
     def items(self, event: str, step: str, first: int, limit: int) -> list[int]:
         """Returns the numbers of a step's stored items, from ``first`` on."""
         return [item for (item,) in self._select(_ITEMS, self._queue, event, step, first, limit)]
+
+    def read_items(self, event: str, step: str) -> list[ResultRow]:
+        """Returns the rows of a step's stored items."""
+        return [decode_row(columns) for columns in self._select(_ITEM_ROWS, self._queue, event, step)]
 
     def last_item(self, event: str, step: str, source: str) -> tuple[int, bool]:
         """Returns the number of a step's last item, and whether any of its items has this ``source``."""

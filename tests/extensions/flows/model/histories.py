@@ -79,8 +79,9 @@ class Stop(Incident):
 class History(Struct, frozen=True, repr_omit_defaults=True):
     """With the ``seed`` 0, attempts run one at a time, in the order in which their events became ready. Any other
     seed shuffles the events, and interleaves the attempts between their statements. A ``blind`` broker cannot see
-    inside its queues, like RabbitMQ."""
+    inside its queues, like RabbitMQ. With ``lingers``, even a short flow waits in its worker for a while."""
 
     incidents: tuple[Incident, ...] = ()
     seed: int = 0
     blind: bool = False
+    lingers: bool = False

@@ -136,7 +136,8 @@ class Drawer:
 
     def history(self):
         incidents = self.draw_tuple(self.incident, 1, MAX_INCIDENTS)
-        return History(incidents, self.integer(0, 1000), blind=self.choose(False, True))
+        seed = self.integer(0, 1000)
+        return History(incidents, seed, blind=self.choose(False, True), lingers=self.choose(False, True))
 
     def incident(self):
         kind, after = self.choose_weighted(self.incidents), self.choose(*range(10), *range(30))

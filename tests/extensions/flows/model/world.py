@@ -17,7 +17,7 @@ from postroom import cancel_event, event_status, notify_flow, queue_json_publish
 from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, NotPublished, PublishUnknown
-from postroom.extensions.flows import waits
+from postroom.extensions.flows import lingering, waits
 from postroom.extensions.flows.record import TOMBSTONE
 from postroom.extensions.results import results as results_module
 from postroom.extensions.results.argument_hashes import ARGUMENTS
@@ -40,6 +40,8 @@ MAX_ROUNDS = 200
 DAY = 24 * HOUR
 CASES_PER_MACHINE = 50
 """Starting a machine takes about as long as playing a history."""
+LINGERING = {"MIN_ROWS": 0, "PATIENCE_PER_ROW": 0.5, "MIN_POLL_INTERVAL": 0.02}
+"""Settings with which every flow lingers for a few dozen statements, between which its items can run."""
 
 FAULTS = (Crash, LostAnswer, Outage, Twice)
 TASK_INCIDENTS = (*FAULTS, Stop)
@@ -51,10 +53,11 @@ _flow_numbers = itertools.count()
 
 @dataclass
 class PlayResult:
-    """The number of ticks of a history, and the positions of the steps that have run."""
+    """The number of ticks of a history, the positions of the steps that have run, and the number of its tasks."""
 
     ticks: int
     steps: list[str]
+    deliveries: int
 
 
 @dataclass(eq=False)
@@ -109,9 +112,8 @@ def _play_one(machine, program, history):
     except AssertionError as error:
         error.add_note("\n".join([repr(program), repr(history), *world.journal.lines[-300:]]))
         raise
-    return PlayResult(
-        world.all_ticks, [position for position, executions in world.journal.executions.items() if executions]
-    )
+    steps = [position for position, executions in world.journal.executions.items() if executions]
+    return PlayResult(world.all_ticks, steps, world.task_count)
 
 
 class World:
@@ -156,6 +158,8 @@ class World:
             }
             for name, replacement in replacements.items():
                 stack.enter_context(patch.object(self.broker, name, replacement))
+            if self.history.lingers:
+                stack.enter_context(patch.multiple(lingering, **LINGERING))
             yield
 
     def run(self):
