@@ -17,6 +17,7 @@ from .round_trip import Statement
 
 TRIM_TO: Final = 0.5  # of the size limit. The rest is for deleted rows, which take room until they are vacuumed
 VACUUM_FROM: Final = 0.7  # the share of the size limit above which bloated tables are vacuumed
+UNCHECKED_SHARE: Final = 0.0001
 REFUSE_FROM: Final = 0.85  # the share above which bloated tables accept no more segments
 MAX_DEAD: Final = 0.2  # deleted rows for each live one, up to which the files surely have room inside
 
@@ -113,14 +114,12 @@ class PostgreSQLSegments:
         self._link = link
         self.where = link.server.shown
         self._unvacuumed = 0  # bytes appended since this process has vacuumed
+        self._unchecked_room = 0.0  # bytes that may be appended before the next check
         self._lock = "SELECT pg_advisory_xact_lock($1)", (lock_number(link.server.schema, "history"),)
 
     def append(self, segments: Sequence[Segment], gaps: Sequence[GapRow], size: int) -> float:
-        if segments and self._is_bloated(size * REFUSE_FROM):
-            raise BrokerError(
-                f"the history in {self.where} would outgrow history_size, because its deleted rows are not vacuumed:"
-                " end the transaction that has been open for a long time, which postroom doctor names"
-            )
+        if segments:
+            self._check_room(sum(segment.size for segment in segments), size)
         values = (
             *_columns(segments),
             arrays.texts([gap.id for gap in gaps]),
@@ -135,6 +134,18 @@ class PostgreSQLSegments:
         ((stored,),) = self._run(own_lock, (_APPEND, values))
         self._unvacuumed += sum(segment.size for segment in segments)
         return float(stored)
+
+    def _check_room(self, new_bytes: int, size: int) -> None:
+        """Raises BrokerError if dead rows fill the history. It asks once for each ``UNCHECKED_SHARE`` of ``size``."""
+        self._unchecked_room -= new_bytes
+        if self._unchecked_room >= 0:
+            return
+        if self._is_bloated(size * REFUSE_FROM):
+            raise BrokerError(
+                f"the history in {self.where} would outgrow history_size, because its deleted rows are not vacuumed:"
+                " end the transaction that has been open for a long time, which postroom doctor names"
+            )
+        self._unchecked_room = size * UNCHECKED_SHARE
 
     def candidates(self, key: bytes | None, since: float, until: float) -> list[tuple[int, str, float]]:
         statement = "SELECT id, queue, last FROM postroom.history WHERE last >= $1::float8 AND first <= $2::float8"

@@ -74,6 +74,7 @@ class SQLiteBroker(TableBroker):
         self.path = address.path_of(url)
         self.file = Path(self.path)
         self._handle = Handle(self.path)
+        self._opening_with_alive = 0
         self._publisher = SQLitePublisher(self.path)
         self.results = results(self.path)
         self.controls = SQLiteControls(self._rows, self._writing)
@@ -209,7 +210,9 @@ class SQLiteBroker(TableBroker):
 
     def _rows(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
         with self._reading() as connection:
-            connection.create_function("alive", 1, partial(liveness.alive, self.path))
+            if self._opening_with_alive != self._handle.openings:  # Defining it again would recompile all statements.
+                connection.create_function("alive", 1, partial(liveness.alive, self.path))
+                self._opening_with_alive = self._handle.openings
             # SQLite knows no lists.
             texts = [json.dumps(value) if isinstance(value, list) else value for value in values]
             return connection.execute(statement, texts).fetchall()

@@ -4,8 +4,9 @@ import json
 import math
 import os
 import sqlite3
+import weakref
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -79,13 +80,15 @@ SET since = excluded.since, until = max(until, excluded.until), kind = excluded.
 
 class SQLiteSegments:
     """Implements ``SegmentTables`` in the file at ``path``, or, with ``of_broker``, in a folder beside that broker's
-    file. Each call has a connection of its own, so forks and a deleted file need no care. The file has a rollback
-    journal, because a write-ahead log would keep erased values."""
+    file. The file has a rollback journal, because a write-ahead log would keep erased values. So an idle connection
+    holds no lock, and one is kept for the next call of the same process."""
 
     def __init__(self, path: str, of_broker: bool) -> None:
         self._broker = path if of_broker else None
         self._file = Path(f"{path}{FOLDER_SUFFIX}", "history.db") if of_broker else Path(path)
         self.where = str(self._file)
+        self._idle_connections: dict[tuple[int, int, int], sqlite3.Connection] = {}  # by process, device and inode
+        weakref.finalize(self, _close_all, self._idle_connections).atexit = False
 
     def append(self, segments: Sequence[Segment], gaps: Sequence[GapRow], size: int) -> float:
         with self._writing() as connection:
@@ -164,15 +167,13 @@ class SQLiteSegments:
     def _writing(self) -> Iterator[sqlite3.Connection]:
         with self._connection(create=True) as connection:
             assert connection is not None
-            connection.execute("PRAGMA synchronous = NORMAL")
-            connection.execute("PRAGMA secure_delete = ON")
             connection.execute("BEGIN IMMEDIATE")
             yield connection
             connection.execute("COMMIT")
 
     @contextmanager
     def _connection(self, create: bool) -> Iterator[sqlite3.Connection | None]:
-        """Yields a new connection. If the file or its tables are missing, creates them with ``create``, and otherwise
+        """Yields a connection. If the file or its tables are missing, creates them with ``create``, and otherwise
         yields None. Converts OSError and sqlite3.Error, also of the block, into BrokerError."""
         try:
             if not self._file.exists():
@@ -180,7 +181,7 @@ class SQLiteSegments:
                     yield None
                     return
                 self._create_file()
-            with closing(sqlite3.connect(self._file, timeout=LOCK_TIMEOUT, isolation_level=None)) as connection:
+            with self._borrow_connection() as connection:
                 ((version,),) = connection.execute("PRAGMA user_version")
                 if create and version < VERSION:
                     connection.executescript(_TABLES)
@@ -192,6 +193,28 @@ class SQLiteSegments:
                 raise BrokerError(advice) from error
             raise BrokerError(faults.explain(error, self.where)) from error
 
+    @contextmanager
+    def _borrow_connection(self) -> Iterator[sqlite3.Connection]:
+        """Yields the idle connection or a new one. Closes it if the block raises, which rolls back."""
+        status = self._file.stat()
+        owner = os.getpid(), status.st_dev, status.st_ino
+        connection = self._idle_connections.pop(owner, None)
+        is_new = connection is None
+        if connection is None:
+            _close_all(self._idle_connections)
+            connection = sqlite3.connect(
+                self._file, timeout=LOCK_TIMEOUT, isolation_level=None, check_same_thread=False
+            )
+        try:
+            if is_new:
+                connection.executescript("PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON")
+            yield connection
+        except BaseException:
+            connection.close()
+            raise
+        if self._idle_connections.setdefault(owner, connection) is not connection:
+            connection.close()
+
     def _create_file(self) -> None:
         if self._broker is not None:
             sidecar_files.folder(self._broker, FOLDER_SUFFIX)
@@ -199,6 +222,13 @@ class SQLiteSegments:
             os.close(os.open(self._file, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
             if self._broker is not None:
                 sidecar_files.share(self._file, self._broker)
+
+
+def _close_all(connections: dict[Any, sqlite3.Connection]) -> None:
+    with suppress(KeyError):
+        while True:
+            _, connection = connections.popitem()
+            connection.close()
 
 
 def _insert(connection: sqlite3.Connection, segments: Sequence[Segment]) -> None:

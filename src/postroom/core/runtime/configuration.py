@@ -23,6 +23,7 @@ from postroom.base.settings import (
     PARSERS,
     RELEASE_VARIABLES,
     SETTINGS,
+    HistoryOptions,
     Settings,
     names_database,
 )
@@ -208,22 +209,18 @@ class Configuration:
         secrets = values.get("secrets") if database is None else None  # its login is the framework's
         if secrets is not None and not isinstance(secrets, str | os.PathLike):
             raise SettingsError(f"secrets from {sources['secrets']} must be the path of a file, not {type(secrets)}")
-        history = values.get("history", False)
-        if not isinstance(history, bool):
-            values["history"] = broker_url(as_text(history, "history"), base)
         parsed_values: dict[str, Any] = {
             name: _parsed(name, value, sources[name])
             for name, value in values.items()
-            if name not in ("broker", "namespace", "secrets", "publish_timeout")
+            if name not in ("broker", "namespace", "secrets", "publish_timeout", "history")
         }
-        if "://" in parsed_values.get("history", ""):
-            parsed_values["history"] = in_namespace(parsed_values["history"], namespace)
         return Settings(
             broker=broker,
             database=database,
             namespace=namespace or None,
             secrets=None if secrets is None else str(Path(base, os.fspath(secrets))),
             publish_timeout=self.publish_timeout(),
+            history=self._history_url(),
             base_dir=base,
             sources=sources,
             **parsed_values,
@@ -234,6 +231,27 @@ class Configuration:
         the settings that say where the broker or the history is. Raises SettingsError."""
         value, source = self._checked(name)
         return getattr(_DEFAULTS, name) if value is None else _parsed(name, value, source)
+
+    def history_options(self) -> HistoryOptions:
+        """Returns the settings of the history without the cost of reading the others. Raises SettingsError."""
+        settings = Settings(
+            history=self._history_url(),
+            history_days=self.setting("history_days"),
+            history_size=self.setting("history_size"),
+        )
+        return settings.history_options
+
+    def _history_url(self) -> str | None:
+        history, source = self._checked("history")
+        if history is None:
+            return None
+        if not isinstance(history, bool):
+            history = broker_url(as_text(history, "history"), self._base_dir or self._current_folder())
+        url: str | None = _parsed("history", history, source)
+        if url is None or "://" not in url:
+            return url
+        namespace, namespace_source = self._checked("namespace")
+        return in_namespace(url, validate_namespace("" if namespace is None else namespace, namespace_source))
 
     def app(self) -> str | None:
         """Returns the setting ``app``, or None. Unlike ``settings``, it works before the application has named its

@@ -19,7 +19,7 @@ class Workers:
 
     def history_options(self, configuration: Configuration) -> HistoryOptions:
         """Returns where the workers record their attempts. Raises SettingsError."""
-        return configuration.settings().history_options
+        return configuration.history_options()
 
     def find_import_path(self, function: object) -> str:
         """Returns the path at which the workers find a function that is not at its own, or an empty string."""
