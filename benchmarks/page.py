@@ -61,9 +61,22 @@ FLEET_MEASURES = {
     "jobs that ran twice in that restart": ("restart", "twice", "{:.0f}"),
 }
 
+FEATURE_BROKERS = {"SQLite": "sqlite", "PostgreSQL": "postgresql"}
+FEATURE_OPTIONS = {
+    "`rate`": "rate",
+    "`limit`": "limit",
+    "`limit` with `limit_by`": "limit-by",
+    "`fair_by`": "fair-by",
+    "`order_by`": "order-by",
+    "`unique_by`": "unique-by",
+    "`keep_results`": "keep-results",
+    "`once`, with SQLAlchemy": "once",
+}
+
 COLUMNS = {
     "defaults": SYSTEMS,
     "everyday": tuple(EVERYDAY_SYSTEMS),
+    "features": tuple(FEATURE_BROKERS),
     "fleet": tuple(FLEET_SYSTEMS),
     "mail": tuple(MAIL_WAYS),
     "tasks": TASK_BACKENDS,
@@ -154,6 +167,11 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "enqueue, one by one": ("medians/publish one/rate", PER_SECOND),
         "one worker runs a backlog": ("medians/single worker/rate", PER_SECOND),
         "from the enqueue to the start of the job, median": ("medians/latency/p50", MILLISECONDS),
+    },
+    "features": {
+        f"{option}: {label}": (f"{row}/{broker}/ratio", "{:.1f}")
+        for option, row in FEATURE_OPTIONS.items()
+        for label, broker in FEATURE_BROKERS.items()
     },
     "keys": {
         **{
