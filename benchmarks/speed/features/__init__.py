@@ -15,7 +15,20 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.speed.features import commands, flows, options, pages, rates, tests, values, work
+from benchmarks.speed.features import (
+    calls,
+    commands,
+    delays,
+    flows,
+    history,
+    operations,
+    options,
+    pages,
+    rates,
+    tests,
+    values,
+    work,
+)
 from benchmarks.speed.features.trial import Row
 from testbed import postgres, rabbit
 from testbed.cases import BROKERS
@@ -32,6 +45,10 @@ ROWS: dict[str, Row] = {
     **tests.ROWS,
     **commands.ROWS,
     **pages.ROWS,
+    **calls.ROWS,
+    **delays.ROWS,
+    **history.ROWS,
+    **operations.ROWS,
 }
 
 Report = tuple[dict[str, Any], list[Bound], list[Bound]]
