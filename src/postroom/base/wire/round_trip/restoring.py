@@ -91,7 +91,7 @@ def _note(sent: list[Any], arriving: list[Any], expected: ExpectedType, context:
         return None
     notes: list[Any] = []
     for columns in _split_by_class(sent, arriving):
-        sent_class = type(columns[0][0])
+        sent_class: Any = type(columns[0][0])
         if sent_class is NoneType:
             context.findings.add(columns[1][0] is None)
         elif name := scalar_name(sent_class) or _enum_name(sent_class, expected):
