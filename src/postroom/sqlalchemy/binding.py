@@ -59,11 +59,8 @@ class Binding:
                 self._async = source
             else:
                 self._sync = source
-
-    @property
-    def flask_db(self) -> Any:
+        self.flask_db: Any = self._sync if _is_flask(self._sync) else None
         """Flask-SQLAlchemy's extension object, or None."""
-        return self._sync if _is_flask(self._sync) else None
 
     @property
     def engine(self) -> Engine | None:

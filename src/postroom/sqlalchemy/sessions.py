@@ -192,10 +192,16 @@ def candidates(binding: Binding) -> list[SessionUse]:
                 use.is_spare = use.number > before_creation
         joinable = joinable or [use for use, session in _open(uses) if binding.may_route_here(session)]
     bystanders = _bystanders(uses, binding).difference(joinable)
-    joinable += [use for use, session in _open(bystanders) if _is_worth_joining(use, session)]
+    foreign = set()
+    for use, session in _open(bystanders):
+        if _is_worth_joining(use, session):
+            joinable.append(use)
+            if binding.bind_in(session) is None:
+                foreign.add(use)
     # After a rollback an event depends on nothing, although the session's transaction may not have ended yet.
     joinable = [use for use, session in _open(joinable) if use.managed or not writes_of(session).is_rolled_back]
-    foreign = {use for use, session in _open(bystanders) if binding.bind_in(session) is None}
+    if len(joinable) < 2:
+        return joinable
     return sorted(joinable, key=lambda use: (use.is_spare, _is_idle(use), use in foreign, use.managed, -use.number))
 
 
