@@ -11,21 +11,25 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.system.threads import ServiceThread
+from postroom.base.system.threads import ServiceThread, sleep
 from postroom.core.runtime.attempt import LastWrite, StoreRows
 
 from .own_thread import exit_on_error
 
+GATHER_TIME: Final = 0.005
+"""Seconds after a commit for which rows gather, if the handlers have further events to run meanwhile."""
 MAX_WAIT: Final = 150.0
 """Seconds for which a process that ends waits for the rows. The events of those that are not stored run again."""
 
 
 class PendingWrite(Struct):
-    """``settle`` gets the error if the row could not be stored. ``flush`` is called once for all rows of a commit."""
+    """``settle`` gets the error if the row could not be stored. ``flush`` is called once for all rows of a commit.
+    ``idle`` means that no other event of the queue waits."""
 
     write: LastWrite
     settle: Callable[[Exception | None], None]
     flush: Callable[[], object]
+    idle: bool
 
 
 def _store_all(pending_writes: list[PendingWrite]) -> None:
@@ -38,6 +42,8 @@ def _store_all(pending_writes: list[PendingWrite]) -> None:
             pending.settle(error)
     for flush in {pending.flush for pending in pending_writes}:
         flush()
+    if not pending_writes[-1].idle:
+        sleep(GATHER_TIME)
 
 
 _thread: Final = ServiceThread[PendingWrite](

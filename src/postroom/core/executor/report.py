@@ -115,7 +115,7 @@ class OutcomeReport:
         if last_write is not None:
             self.scoreboard.states[place] = STORING
             settle = partial(self._settle_stored, item, started, seconds, steps, copy_context())
-            last_writes.store_soon(last_writes.PendingWrite(last_write, settle, self._flush_now))
+            last_writes.store_soon(last_writes.PendingWrite(last_write, settle, self._flush_now, idle))
         elif reply is not None or has_caught_errors:
             with self._lock:
                 self._flush()

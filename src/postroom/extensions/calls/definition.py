@@ -13,7 +13,7 @@ Steps of flows, schedules, edited dead letters and ``postroom publish`` get thei
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
-from functools import update_wrapper
+from functools import cached_property, update_wrapper
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,7 +39,7 @@ _ONLY_CALL: Final[Headers] = {h.CALL: True}
 _TICK_FIELDS: Final = ["due"]
 
 
-class JobDefinition(Struct, frozen=True, eq=False):
+class JobDefinition(Struct, frozen=True, eq=False, dict=True):
     """A job or a flow. ``has_own_queue`` says whether a flow that calls it must publish the call, because it has
     options or is a flow itself. Each method that returns a ``Content`` raises WrongPayload."""
 
@@ -58,7 +58,7 @@ class JobDefinition(Struct, frozen=True, eq=False):
     def defaults(self) -> Mapping[str, Any]:
         return self.arguments.defaults
 
-    @property
+    @cached_property
     def parameters(self) -> list[inspect.Parameter]:
         """The parameters for which a caller gives arguments. A flow's ``Run`` is not among them."""
         parameters = list(signature(self.function).parameters.values())

@@ -5,7 +5,6 @@ hashed too. The other words are left out, because their hashes would give the te
 """
 
 import re
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
@@ -34,6 +33,8 @@ _HASH_BYTES: Final = 8
 
 _WORD: Final = re.compile(r"\w+(?:[.+@'-]\w+)*")
 _IDENTIFYING: Final = re.compile(r"[\d@]")
+_SEQUENCES: Final = (list, tuple)
+_SCALARS: Final = (str, int, float, UUID, Decimal, date)  # Celery's arguments may be any objects.
 
 _Term = tuple[tuple[str, ...], str, bool]
 """The last names of a field's path, a text in that field, and whether it is in a list of several items."""
@@ -56,8 +57,8 @@ def hash_arguments(job_id: str, arguments: Any) -> str:
     """Returns the hashes of the values in nested dicts and lists."""
     terms: set[_Term] = set()
     with suppress(RecursionError, ValueError):
-        terms.update(_find_terms(arguments, (), is_listed=False))
-    return " ".join(sorted(_hash(job_id, term) for term in terms)) or NO_ARGUMENTS
+        _add_terms(terms, arguments, (), is_listed=False)
+    return " ".join(sorted([_hash(job_id, term) for term in terms])) or NO_ARGUMENTS
 
 
 def has_argument(hashes: str, job_id: str, value: Value, *, is_listed: bool) -> bool:
@@ -67,21 +68,26 @@ def has_argument(hashes: str, job_id: str, value: Value, *, is_listed: bool) -> 
     return any(_hash(job_id, term) in hashes for term in terms)
 
 
-def _find_terms(data: Any, path: tuple[str, ...], *, is_listed: bool) -> Iterator[_Term]:
+def _add_terms(terms: set[_Term], data: Any, path: tuple[str, ...], *, is_listed: bool) -> None:
     if isinstance(data, dict):
         for key, item in data.items():
-            yield (), str(key), True
-            yield from _find_terms(item, (*path, str(key).casefold())[-MAX_NAMES:], is_listed=is_listed)
-    elif isinstance(data, list | tuple):
+            name = str(key)
+            terms.add(((), name, True))
+            _add_terms(terms, item, (*path, name.casefold())[-MAX_NAMES:], is_listed=is_listed)
+    elif isinstance(data, _SEQUENCES):
         for item in data:
-            yield from _find_terms(item, path, is_listed=is_listed or len(data) > 1)
-    elif isinstance(data, str | int | float | UUID | Decimal | date):  # Celery's arguments may be any objects.
+            _add_terms(terms, item, path, is_listed=is_listed or len(data) > 1)
+    elif isinstance(data, _SCALARS):
         text = str(data)
-        words = list(filter(_IDENTIFYING.search, _WORD.findall(text)))
-        addresses = [word for word in words if "@" in word]
-        yield from (((), word, is_listed) for word in words)
+        whole_texts = [text]
+        if not text.isalnum() and _IDENTIFYING.search(text):  # Otherwise it is one word, or has none to hash.
+            for word in filter(_IDENTIFYING.search, _WORD.findall(text)):
+                terms.add(((), word, is_listed))
+                if "@" in word:
+                    whole_texts.append(word)
         for start in range(len(path) + 1):
-            yield from ((path[start:], whole, is_listed) for whole in (text, *addresses))
+            for whole_text in whole_texts:
+                terms.add((path[start:], whole_text, is_listed))
 
 
 def _hash(job_id: str, term: _Term) -> str:

@@ -1,37 +1,69 @@
 """The rows of ``keep_results``: what an event has returned, or why it has no result."""
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
+from msgspec import Struct
+
+from postroom.extend import ResultsTable
+
 from .argument_hashes import ARGUMENTS
-from .results import COLUMNS, MAX_RETENTION, OF_EVENT, SET_OWN, Results
+from .results import COLUMNS, MAX_RETENTION, OF_EVENT, SET_OWN, WRITE, Results
 from .states import ResultState
 
 _SET_IF_OLDER: Final = f"{SET_OWN} AND at <= %s"
-_ADD_RESULT: Final = f"""
-INSERT INTO results (queue, event, expires, {COLUMNS})
-VALUES (%s, %s, %s, '', 0, {ResultState.DONE:d}, %s, %s, %s), (%s, %s, NULL, '{ARGUMENTS}', 0, 0, %s, %s, %s)
-ON CONFLICT DO NOTHING
-"""  # noqa: S608
+_INSERT: Final = f"INSERT INTO results (queue, event, expires, {COLUMNS}) VALUES "  # noqa: S608
+_RESULT_VALUES: Final = (
+    f"(%s, %s, %s, '', 0, {ResultState.DONE:d}, %s, %s, %s), (%s, %s, NULL, '{ARGUMENTS}', 0, 0, %s, %s, %s)"
+)
+_OR_KEEP: Final = " ON CONFLICT DO NOTHING"
+_OR_REPLACE: Final = """ ON CONFLICT (queue, event, step, item) DO UPDATE
+SET expires = excluded.expires,
+    state = excluded.state, source = excluded.source, body = excluded.body, at = excluded.at
+"""
 _SET_ARGUMENTS: Final = f"""
 UPDATE results SET source = %s, at = %s, expires = %s WHERE {OF_EVENT} AND step = '{ARGUMENTS}' AND item = 0
 """  # noqa: S608
 
 
+class KeptResult(Struct, gc=False):
+    """What an event has returned, and the hashes of its arguments."""
+
+    queue: str
+    event: str
+    source: str
+    body: bytes
+    hashes: str
+    retention: float
+
+
+def set_done(table: ResultsTable, kept_results: Sequence[KeptResult]) -> bool:
+    """Stores results in the place of any earlier outcomes. Returns whether there were none, which takes a single
+    statement. Only a broker's own table takes several results at once."""
+    now = time.time()
+    latest_results = {(kept.queue, kept.event): kept for kept in kept_results}
+    values: list[object] = []
+    for kept in latest_results.values():
+        values += kept.queue, kept.event, now + kept.retention, kept.source, kept.body, now
+        values += kept.queue, kept.event, kept.hashes, b"null", now
+    insert = _INSERT + ", ".join([_RESULT_VALUES] * len(latest_results))
+    if table(insert + _OR_KEEP, values, WRITE) == 2 * len(kept_results):
+        return True
+    if len(kept_results) > 1:
+        table(insert + _OR_REPLACE, values, WRITE)
+    else:  # The application's database may be MySQL, which lacks that clause.
+        (kept,) = kept_results
+        OutcomeRows(table, kept.queue).replace_result(kept)
+    return False
+
+
 class OutcomeRows(Results):
     """Writes the outcomes of a queue's events. ``StoredOutcome`` decodes them."""
 
-    def set_done(self, event: str, source: str, result: bytes, hashes: str, retention: float) -> bool:
-        """Stores what an event has returned and the hashes of its arguments, in the place of any earlier outcome.
-        Returns whether it had neither, which takes a single statement."""
-        now = time.time()
-        own_row = self._queue, event, now + retention, source, result, now
-        arguments_row = self._queue, event, hashes, b"null", now
-        if self._change(_ADD_RESULT, *own_row, *arguments_row) == 2:
-            return True
-        self._change(_SET_ARGUMENTS, hashes, now, None, self._queue, event)
-        self._write_own(SET_OWN, event, ResultState.DONE, source, result, retention)
-        return False
+    def replace_result(self, kept: KeptResult) -> None:
+        self._change(_SET_ARGUMENTS, kept.hashes, time.time(), None, self._queue, kept.event)
+        self._write_own(SET_OWN, kept.event, ResultState.DONE, kept.source, kept.body, kept.retention)
 
     def set_arguments(self, event: str, hashes: str, retention: float = MAX_RETENTION) -> None:
         """Stores the hashes of an event's arguments. ``retention`` applies as long as it has no row of its own."""

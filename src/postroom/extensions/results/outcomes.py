@@ -5,10 +5,14 @@ import logging
 import time
 from collections.abc import Callable
 from functools import lru_cache, partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
 
+from postroom.base.databases.results_thread import ResultsThread
+from postroom.base.signals import Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, job_in_id
@@ -24,6 +28,7 @@ from postroom.extend import (
     Ending,
     Extension,
     Handler,
+    LastWrite,
     assignments,
     broker,
     current,
@@ -31,7 +36,7 @@ from postroom.extend import (
 )
 
 from .argument_hashes import hash_call
-from .outcome_rows import OutcomeRows
+from .outcome_rows import KeptResult, OutcomeRows, set_done
 from .output_rows import JOB, OutputRows
 from .result_notes import write_note
 from .results import END_OF_TIME, fenced, find_results, results
@@ -40,6 +45,10 @@ from .stored_outcome import SOURCES, StoredOutcome, decode_outcome
 
 log = logging.getLogger("postroom")
 
+MAX_SHARED_ROWS: Final = 64
+"""The most results that share a statement. Their number is a power of two, so that few statements are prepared."""
+MAX_SHARED_BYTES: Final = 64_000
+"""A larger result is stored by its handler's own thread, so that few of them are in memory."""
 
 _REASON_TEMPLATES: Final = {Cause.DROPPED: "it was dropped: {}", Cause.INTERRUPTED: "it was cancelled while it ran"}
 
@@ -90,7 +99,9 @@ class KeptResults(Extension):
             job_assignment = _find_job_to_store(assignment, attempt)
             if job_assignment is not None:
                 attempt.flush_output()
-                _store_result(job_assignment, attempt, result)
+                write = _prepare_write(job_assignment, attempt, result)
+                if not _leave_to_executor(job_assignment, attempt, write):
+                    _store_together([write])
             return result
 
         async def run_and_store_async(attempt: Attempt) -> Any:
@@ -104,7 +115,10 @@ class KeptResults(Extension):
                 return result
             if attempt.has_unflushed_output:
                 await asyncio.to_thread(attempt.flush_output)
-            store = partial(_store_result, job_assignment, attempt, result)
+            write = _prepare_write(job_assignment, attempt, result)
+            if _leave_to_executor(job_assignment, attempt, write):
+                return result
+            store = partial(_store_together, [write])
             database = current().database
             if database is not None and broker().results is None and job_assignment.options.once:
                 # The result joins the handler's transaction, which another thread could not use.
@@ -197,8 +211,15 @@ def _void_earlier_output(assignment: Assignment, attempt: Attempt) -> None:
     OutputRows(with_retries(table), attempt.queue, event.id).void(JOB)
 
 
-def _store_result(assignment: Assignment, attempt: Attempt, result: Any) -> None:
-    """Stores a result. If it cannot be read back, the event is done all the same, and the reason is stored too."""
+class _ResultWrite(msgspec.Struct, gc=False):
+    kept: KeptResult
+    epoch: str
+    is_repeated: bool
+    has_output: bool
+
+
+def _prepare_write(assignment: Assignment, attempt: Attempt, result: Any) -> _ResultWrite:
+    """Encodes a result. If it cannot be read back, the event is done all the same, and the reason is stored too."""
     queue = assignment.queue
     event = attempt.messages[0]
     result_type = declared_result_type(getattr(assignment.target, "function", None))
@@ -206,11 +227,54 @@ def _store_result(assignment: Assignment, attempt: Attempt, result: Any) -> None
     source = write_note(value, result)
     if value.problem:
         log.error("job %s %s is done, but %s", queue.name, event.id, source)
-    rows = retrying_outcomes(queue.name, event.epoch)
     hashes = hash_call(queue.name, event)
-    is_first = rows.set_done(event.id, source, value.body, hashes, assignment.options.keep_results or 0.0)
-    if attempt.output is None and (event.is_repeated or not is_first):
-        _void_earlier_output(assignment, attempt)
+    kept = KeptResult(queue.name, event.id, source, value.body, hashes, assignment.options.keep_results or 0.0)
+    return _ResultWrite(kept, event.epoch, event.is_repeated, has_output=attempt.output is not None)
+
+
+def _leave_to_executor(assignment: Assignment, attempt: Attempt, write: _ResultWrite) -> bool:
+    """Makes a result the attempt's last write if it can wait that long, and returns whether it can. With ``once``, it
+    must be stored before the commit, after which the event would not run again."""
+    if assignment.options.once or h.awaits_result(attempt.messages[0].headers):
+        return False
+    kept = write.kept
+    size = len(kept.body) + len(kept.source) + len(kept.hashes)
+    if size > MAX_SHARED_BYTES or not isinstance(broker().results, ResultsThread):
+        return False
+    attempt.last_write = LastWrite(_store_last_writes, write)
+    return True
+
+
+def _store_last_writes(writes: list[_ResultWrite]) -> list[Exception | None]:
+    errors: list[Exception | None] = []
+    for _, group in groupby(writes, attrgetter("epoch")):
+        remaining = list(group)
+        while remaining:
+            count = min(MAX_SHARED_ROWS, 2 ** (len(remaining).bit_length() - 1))
+            errors += _try_to_store(remaining[:count])
+            del remaining[:count]
+    return errors
+
+
+def _try_to_store(writes: list[_ResultWrite]) -> list[Exception | None]:
+    """Returns the error of each write. If the database refuses one of them, it stores the others."""
+    try:
+        _store_together(writes)
+    except Exception as error:  # noqa: BLE001 - it fails the event
+        if len(writes) == 1 or isinstance(error, Retry):
+            return [error] * len(writes)
+        return [own_error for write in writes for own_error in _try_to_store([write])]
+    return [None] * len(writes)
+
+
+def _store_together(writes: list[_ResultWrite]) -> None:
+    """Stores results of one epoch. For an event without output, it discards what earlier runs have written."""
+    first = writes[0]
+    table = retrying_outcomes(first.kept.queue, first.epoch).table
+    are_first = set_done(table, [write.kept for write in writes])
+    for write in writes:
+        if not write.has_output and (write.is_repeated or not are_first):
+            OutputRows(table, write.kept.queue, write.kept.event).void(JOB)
 
 
 @lru_cache(maxsize=1000)
