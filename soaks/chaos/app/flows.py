@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from postroom import AsyncRun, Bury, JobCancelled, Queue, Run, StepFailed, flow
+from postroom.extensions.flows import lingering
 from soaks.chaos.history import Reached, StepBegan, write
 from soaks.chaos.programs import (
     ASYNC,
@@ -182,5 +183,7 @@ def _running(task: Task) -> Iterator[str]:
 
 
 if PLAN.flows:
+    # The programs are short. With these settings, they are suspended at first, and linger later on.
+    lingering.MIN_ROWS, lingering.PATIENCE_PER_ROW = 3, 0.2
     flow(FLOWS[SYNC], concurrency=PLAN.flows.concurrency)(sync_flow)
     flow(FLOWS[ASYNC], concurrency=PLAN.flows.concurrency)(async_flow)
