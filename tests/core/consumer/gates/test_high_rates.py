@@ -18,7 +18,7 @@ pytestmark = under_worker
 def start_backlog(simulated, name, count, seconds=0.0, workers=1):
     """Enqueues the jobs, starts the workers, and returns the application once a job has started."""
     app = importlib.import_module(APP)
-    getattr(app, name).enqueue_many([(number % app.KEYS, seconds) for number in range(count)])
+    getattr(app, name).enqueue_many([(number % app.KEYS.get(name, 1), seconds) for number in range(count)])
     for _ in range(workers):
         simulated.consumer("--queue", name, app=APP)
     simulated.until(lambda: app.starts)
@@ -34,13 +34,14 @@ def check_rate(simulated, name, seconds, workers):
     time.sleep(3)
     starts = sorted(app.starts)
     assert len(starts) - bisect_left(starts, time.monotonic() - 1) >= 0.9 * app.TOTAL
-    assert most_in_a_second(starts) <= app.TOTAL
+    late_starts = app.KEYS[name] if name == "by_many_keys" else 0  # A low rate may catch up with one job.
+    assert most_in_a_second(starts) <= app.TOTAL + late_starts
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("seconds", [0.0, 0.01])
-@pytest.mark.parametrize("name", ["for_all", "by_key", "in_total"])
+@pytest.mark.parametrize("name", ["for_all", "by_key", "by_many_keys", "in_total"])
 def test_a_high_rate_is_reached(simulated, name, seconds, workers):
     for number in range(workers):
         simulated.broker.links[f"node-{number}"].latency = LATENCY

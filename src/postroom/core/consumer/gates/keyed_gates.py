@@ -99,8 +99,7 @@ class KeyedGate(Gate):
         return events, None
 
     def needs_free_slot(self) -> bool:
-        waiting = self._queue.waiting
-        return self._limits is not None and bool(waiting) and self._limits.has_low_rate(waiting[0])
+        return self.has_rate and self._limits is not None and self._limits.starts_singly(self._queue.waiting)
 
     def has_room_for(self, suspects: Sequence[InFlightEvent], executor_events: Iterable[InFlightEvent]) -> bool:
         if self._limits is None:

@@ -13,7 +13,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from itertools import chain
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from postroom.base.policy.key_rules import LimitedLines, StartLimits, Throttle
@@ -22,12 +22,14 @@ from postroom.base.wire import headers as h
 from postroom.brokers.lines.lines import START_TICK, START_TOLERANCE, advance_start
 from postroom.core.consumer.state.in_flight import InFlightEvent
 
+MIN_GROUP: Final = 4  # keys with a low rate that must be due together before their events are sent ahead
 MAX_SUSPECT_WAIT: Final = 1.0  # seconds that a suspect waits for the rate
 MAX_SAVED_UP: Final = 0.05  # seconds of a rate that the events which wait for a thread may stand for
 MAX_HOLD: Final = 30.0  # seconds; events that cannot start by then are postponed
 MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back after 30 minutes
 MAX_PREFETCH: Final = 256
 CROWDED_BACKLOG: Final = 200  # waiting events from which one key must leave room for others
+CROWDED_SECONDS: Final = 0.5  # events that a rate starts sooner make room about as fast as postponing them would
 MAX_SHARE: Final = 64  # events of one key that stay when the queue is crowded
 MAX_DELAY: Final = 3600.0  # seconds by which the rate limit postpones an event
 MAX_DELAY_CROWDED: Final = 300.0  # seconds by which an event is postponed to make room for other keys
@@ -119,9 +121,12 @@ class RateLimits:
                     running_counts[line] += 1
         return started_events
 
-    def has_low_rate(self, event: InFlightEvent) -> bool:
-        """Returns whether a rate spaces the event's start so widely that no other may be made together with it."""
-        return any(interval > START_TOLERANCE for _, interval in self._paces(event))
+    def starts_singly(self, waiting: Iterable[InFlightEvent]) -> bool:
+        """Returns whether low rates keep the next events apart. A high rate lets a group start together, and so do
+        the low rates of many keys."""
+        paces = chain.from_iterable(map(self._paces, islice(waiting, MIN_GROUP)))
+        slow_lines = [line for line, interval in paces if interval > START_TOLERANCE]
+        return 0 < len(set(slow_lines)) < max(MIN_GROUP, len(slow_lines))
 
     def count_start(self, event: InFlightEvent) -> None:
         """Counts the event's start against the rate limits."""
@@ -141,12 +146,17 @@ class RateLimits:
         A broker with lines counts an event against the rate when it delivers it, and gives the following starts to
         any consumer. So these events would start on top of the rate, and must be delivered again."""
         surplus: set[InFlightEvent] = set()
-        for pace in set(chain.from_iterable(map(self._paces, started_events))):
-            _, interval = pace
-            allowed_count = int(MAX_SAVED_UP / interval)
-            if len(waiting) > allowed_count:
-                followers = [event for event in waiting if pace in self._paces(event) and not event.is_start_recorded]
-                surplus.update(followers[allowed_count:])
+        paces = chain.from_iterable(map(self._paces, started_events))
+        room = {(line, interval): int(MAX_SAVED_UP / interval) for line, interval in paces}
+        if len(waiting) <= min(room.values(), default=math.inf):
+            return surplus
+        for event in waiting:
+            if event.is_start_recorded:
+                continue
+            for pace in room.keys() & self._paces(event):
+                room[pace] -= 1
+                if room[pace] < 0:
+                    surplus.add(event)
         for event in surplus:
             event.delivery.is_unstarted = False  # The late start has used its share of the rate.
         return surplus
@@ -181,6 +191,9 @@ class RateLimits:
         interval = self.throttle.interval
         now = time.monotonic()
         is_crowded = self.throttle.by_key and len(waiting) >= CROWDED_BACKLOG
+        if is_crowded and interval:
+            busiest_count = max(Counter(map(self._key, waiting)).values())
+            is_crowded = self._estimate_seconds(busiest_count, len(waiting), mean_seconds, slots) > CROWDED_SECONDS
         max_wait = MAX_HOLD if self.throttle.by_key else MAX_HOLD_WITHOUT_KEYS
         if not is_crowded and interval * len(waiting) < max_wait:
             return []
