@@ -94,7 +94,7 @@ def _compare_enqueues(result: Result, project: Project, backends: dict[str, Back
     result.note(enqueue=times)
     peers = _peers_with_results(names)
     if peers:
-        for place in ("in_transaction", "outside"):
+        for place in ("in_transaction", "outside", "outside_cpu", "without_disk"):
             ratio = max(times.ratio("postroom", peer, f"{place}_ms") for peer in peers)
             result.aim_at_most(f"enqueue_{place}_to_best_peer", ratio, 1.3)
 
