@@ -150,12 +150,11 @@ class ValueType:
         body, shape = self.encode_unchecked(value, max_bytes, subject)
         try:
             note, changes = self._undo_changes(value, body, shape)
-            if (note or changes) and (recorded := self._record_classes(value, body, shape, max_bytes)) != (
-                body,
-                shape,
-            ):
-                body, shape = recorded
-                note, changes = self._undo_changes(value, body, shape)
+            if note or changes:
+                recorded = self._record_classes(value, body, shape, max_bytes)
+                if recorded != (body, shape):
+                    body, shape = recorded
+                    note, changes = self._undo_changes(value, body, shape)
         except BadBody as error:
             raise WrongReply(f"{subject} cannot be read back: {error}") from error
         for change in changes:

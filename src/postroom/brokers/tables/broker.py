@@ -254,13 +254,17 @@ class TableBroker(Broker):
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         """Passes the queue's events in this state to ``visit``, until it returns true. The ready ones include those
         that are due or in hand. Reads page by page, and locks nothing."""
-        any(map(visit, self._browsed(queue, state, "")))
+        for event in self._browsed(queue, state, in_headers=""):
+            if visit(event):
+                break
 
     def browse_for_children(
         self, queue: str, parent_id: str, state: EventState, visit: Callable[[InspectedEvent], bool]
     ) -> None:
         never_escaped = max(re.findall(r"[\w-]+", parent_id, re.ASCII), key=len, default="")
-        any(map(visit, self._browsed(queue, state, never_escaped)))
+        for event in self._browsed(queue, state, in_headers=never_escaped):
+            if visit(event):
+                break
 
     def _browsed(self, queue: str, state: EventState, in_headers: str) -> Iterator[InspectedEvent]:
         if state is EventState.DEAD:
