@@ -118,14 +118,6 @@ def test_a_key_with_a_large_backlog_leaves_room_for_others(clock: Clock) -> None
 
 
 @pytest.mark.parametrize(
-    ("interval", "mean", "is_crowded"), [(0.0005, 0.001, False), (0.01, 0.001, True), (0.0005, 1.0, True)]
-)
-def test_events_that_start_soon_are_not_postponed(interval: float, mean: float, is_crowded: bool) -> None:
-    limits = RateLimits(Throttle(interval=interval, by_key=True))
-    assert bool(limits.choose_postponements([event("7") for _ in range(250)], mean, 8)) is is_crowded
-
-
-@pytest.mark.parametrize(
     ("interval", "keys", "singly"), [(0.001, "aaaa", False), (1, "abcd", False), (1, "ab", True), (1, "aabc", True)]
 )
 def test_only_a_high_rate_or_many_keys_start_in_groups(interval: float, keys: str, singly: bool) -> None:

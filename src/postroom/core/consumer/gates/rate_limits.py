@@ -29,7 +29,6 @@ MAX_HOLD: Final = 30.0  # seconds; events that cannot start by then are postpone
 MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back after 30 minutes
 MAX_PREFETCH: Final = 256
 CROWDED_BACKLOG: Final = 200  # waiting events from which one key must leave room for others
-CROWDED_SECONDS: Final = 0.5  # events that a rate starts sooner make room about as fast as postponing them would
 MAX_SHARE: Final = 64  # events of one key that stay when the queue is crowded
 MAX_DELAY: Final = 3600.0  # seconds by which the rate limit postpones an event
 MAX_DELAY_CROWDED: Final = 300.0  # seconds by which an event is postponed to make room for other keys
@@ -191,9 +190,6 @@ class RateLimits:
         interval = self.throttle.interval
         now = time.monotonic()
         is_crowded = self.throttle.by_key and len(waiting) >= CROWDED_BACKLOG
-        if is_crowded and interval:
-            busiest_count = max(Counter(map(self._key, waiting)).values())
-            is_crowded = self._estimate_seconds(busiest_count, len(waiting), mean_seconds, slots) > CROWDED_SECONDS
         max_wait = MAX_HOLD if self.throttle.by_key else MAX_HOLD_WITHOUT_KEYS
         if not is_crowded and interval * len(waiting) < max_wait:
             return []
