@@ -18,6 +18,7 @@ from postroom.brokers.segments import GapRow
 from postroom.core.history import store as store_module
 from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.store import UNRECORDED, HistoryStore
+from postroom.core.history.stream import STREAM
 from postroom.errors import BrokerError
 from testbed.waiting import TIMEOUT, eventually
 
@@ -196,6 +197,31 @@ def test_a_reader_of_a_stream_pages_backwards_and_admits_what_it_has_not_loaded(
     everything = store.find()
     assert len(everything) == 15 > len(loaded)
     assert all(each.ended <= gap.until for each in everything if each not in loaded)
+
+
+@pytest.mark.parametrize("broker", STREAMS[:1], indirect=True)
+def test_a_reader_of_a_stream_keeps_what_it_has_loaded_if_a_read_ends_early(broker, store, monkeypatch):
+    """RabbitMQ names the start of its last chunk as the newest entry, and the rest of the chunk may arrive late."""
+    monkeypatch.setattr("postroom.core.history.stream.FRESH_SECONDS", 0)
+    for n in range(5):
+        write(store, attempt(f"{n}"))
+    chunk_start = broker.newest(STREAM)
+    write(store, attempt("rest of the chunk"))
+    monkeypatch.setattr(broker, "newest", lambda name: chunk_start)
+    assert len(store.find()) == 6
+    read_range = broker.read_range
+    offsets = []
+
+    def read_no_further(name, start, age, last, take):
+        entries = []
+        read_range(name, start, age, last, entries.extend)
+        entries = [entry for entry in entries if entry.offset <= last]
+        offsets.extend(entry.offset for entry in entries)
+        take(entries)
+
+    monkeypatch.setattr(broker, "read_range", read_no_further)
+    assert len(store.find()) == 6
+    assert offsets == [chunk_start.offset]
 
 
 @pytest.mark.slow

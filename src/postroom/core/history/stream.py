@@ -84,7 +84,7 @@ class StreamSegments:
             return [
                 (id, segment.queue, segment.last)
                 for id, segment in self._segments.items()
-                if (key is None or key in segment.keys[bucket]) and segment.last >= since and segment.first <= until
+                if segment.last >= since and segment.first <= until and (key is None or key in segment.keys[bucket])
             ]
 
     def candidates_by_id(
@@ -162,7 +162,8 @@ class StreamSegments:
             self._oldest = max(0, newest.offset - min(PAGE, FIRST_PAGE))
             entries = self._read(self._oldest, newest.offset)
         self._add(entries)
-        self._newest = entries[-1]
+        # The next read certainly reaches this entry, but not always those that were appended together with it.
+        self._newest = newest
 
     def _may_load_older(self) -> bool:
         return self._oldest > 0 and self._bytes < MAX_LOADED / 2 and time.monotonic() < self._load_until
