@@ -17,10 +17,9 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 
 from postroom.base.policy.report import ConsumerReport
-from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.base.wire.states import EventState
-from postroom.extend import MissingQueue, broker, current, relay_of_process, settings
+from postroom.extend import InspectedEvent, MissingQueue, broker, current, relay_of_process, settings
 from postroom.operate.health.listing import list_queues_in_broker
 
 from . import revocations
@@ -199,9 +198,10 @@ def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
             (current().database or broker()).cancel(queue, task_id, running=False)
     for queue in queues(app):
         relay_of_process().settle(queue, settings().publish_timeout)  # the task may still be in the outbox
-        for task in _due_far_ahead(queue, task_ids):
-            send_task(queue, revocations.stand_in(task.body), 0, joins=False)
-            broker().cancel(queue, task.id, running=False)
+    for queue, task in _delayed_tasks(list(queues(app)), task_ids):
+        if task.due > STAND_IN_AFTER:
+            send_task(queue, revocations.stand_in(task.message.body), 0, joins=False)
+            broker().cancel(queue, task.message.id, running=False)
     running = {job.event: report.queue for report in _reports(app) for job in report.running}
     for task_id in task_ids:
         if task_id not in running:
@@ -211,14 +211,15 @@ def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
     return {"ok": f"tasks {task_ids} flagged as revoked"}
 
 
-def _due_far_ahead(queue: str, task_ids: list[str]) -> list[Message]:
-    """Returns those of the tasks that wait in this queue for longer than ``STAND_IN_AFTER``. An id that the queue
-    does not have costs no request."""
+def _delayed_tasks(served: list[str], task_ids: list[str]) -> Iterator[tuple[str, InspectedEvent]]:
+    """Yields at least the delayed ones of these tasks, each after its queue. An id that a queue does not have costs
+    no request, and RabbitMQ's delayed events are read once for all queues."""
     if broker().shows_events:
-        present = broker().unfinished(queue, task_ids).ids.intersection(task_ids)
-        tasks = (broker().find(queue, task_id) for task_id in present)
-        return [task.message for task in tasks if task is not None and task.due > STAND_IN_AFTER]
+        for queue in served:
+            present = broker().unfinished(queue, task_ids).ids.intersection(task_ids)
+            tasks = [broker().find(queue, task_id) for task_id in present]
+            yield from ((queue, task) for task in tasks if task is not None)
+        return
     wanted = set(task_ids)
-    return [
-        task for due, task in broker().peek_delayed(queue, sys.maxsize) if task.id in wanted and due > STAND_IN_AFTER
-    ]
+    for queue, delayed in broker().read_small_queues(served, EventState.DELAYED, sys.maxsize).items():
+        yield from ((queue, task) for task in delayed if task.message.id in wanted)

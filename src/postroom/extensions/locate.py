@@ -63,10 +63,18 @@ def locate(broker: Broker, queue: str, event_id: str) -> EventFacts:
     facts = _in_stores(broker, queue, event_id) or in_history(broker, queue, event_id)
     if facts is None and not broker.shows_events:
         with suppress(MissingQueue):
-            if stores_outcomes(queue) and broker.figures(queue).ready:
-                return EventFacts(EventState.READY, is_guess=True)  # It has not ended, so it is probably among them.
-        facts = _in_stores(broker, queue, event_id)  # It may have been on its way to a consumer.
+            facts = _look_again(broker, queue, event_id)
     return facts or EventFacts(EventState.UNKNOWN)
+
+
+def _look_again(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
+    """Looks for an event that RabbitMQ has not shown, because it was ready or on its way to a consumer. Raises
+    MissingQueue."""
+    if not stores_outcomes(queue):  # Such an event is unknown while it is ready, so the delay queues are spared.
+        return _in_consumer(broker, queue, event_id)
+    if broker.figures(queue).ready:
+        return EventFacts(EventState.READY, is_guess=True)  # It has not ended, so it is probably among them.
+    return _in_stores(broker, queue, event_id)
 
 
 def find_closure(broker: Broker, queue: str, event_id: str, facts: EventFacts) -> Closure | None:
@@ -212,17 +220,25 @@ def _is_leftover(facts: EventFacts, stored: StoredOutcome | None) -> bool:
     return facts.state is EventState.DEAD and stored.outcome is Outcome.SUCCEEDED and died < stored.row.at
 
 
+def _in_consumer(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
+    """Returns the facts of an event that a consumer holds. Raises MissingQueue."""
+    held = broker.look_in_hand(queue, event_id)
+    if held is None:
+        return None
+    state = EventState.RUNNING if held.running else EventState.READY
+    return EventFacts(state, attempt=held.attempt, error=held.error, progress=held.progress)
+
+
 def _in_broker(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     """Returns what the broker knows. It asks a consumer only if one may hold the event."""
     event = broker.find(queue, event_id) if broker.shows_events else None
     if not broker.shows_events or (event is not None and event.state is EventState.IN_HAND):
         try:
-            held = broker.look_in_hand(queue, event_id)
+            held = _in_consumer(broker, queue, event_id)
         except MissingQueue:
             return None
         if held is not None:
-            state = EventState.RUNNING if held.running else EventState.READY
-            return EventFacts(state, attempt=held.attempt, error=held.error, progress=held.progress)
+            return held
         event = broker.find(queue, event_id)  # Its consumer may have settled it meanwhile.
     if event is None:
         return None

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
-from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
+from postroom.base.wire.message import id_for_job, job_in_id, may_be_id, time_in_id
 from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import recognize
 from postroom.base.wire.states import EventState, Outcome
@@ -145,7 +145,10 @@ class ResultWait:
     def _find_result(self, *, is_last: bool) -> StoredOutcome | None:
         """Returns the row of an event that is done. Raises JobFailed if it has ended otherwise. If it has not ended,
         this returns None, or with ``is_last`` raises ResultTimeout."""
-        if not is_last and not self._may_have_ended():
+        stored = outcomes.stored_outcome(broker(), self._queue, self.event_id)
+        if stored is not None and stored.outcome is Outcome.SUCCEEDED and not self._looks_for_later_job():
+            return stored
+        if not is_last and not self._may_have_ended(stored):
             return None
         facts = self._locate()
         if facts.state is EventState.DONE:
@@ -162,8 +165,12 @@ class ResultWait:
         with self._lookups:
             return locate(broker(), self._queue, self.event_id)
 
-    def _may_have_ended(self) -> bool:
-        stored = outcomes.stored_outcome(broker(), self._queue, self.event_id)
+    def _looks_for_later_job(self) -> bool:
+        """Returns whether to ask the broker for a job that reuses the id of one that has succeeded. RabbitMQ would
+        have to read all delayed jobs, so it is asked only for an id that the application has chosen."""
+        return broker().shows_events or time_in_id(self.event_id) is None
+
+    def _may_have_ended(self, stored: StoredOutcome | None) -> bool:
         if stored is not None and stored.outcome is not None:
             return True
         if time.monotonic() - self._history_read < MAX_POLL_INTERVAL:

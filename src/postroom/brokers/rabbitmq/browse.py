@@ -36,15 +36,34 @@ Start = int | str | datetime
 
 
 class BrowsedEvent(Struct, gc=False):
-    """An event that a reader holds. ``named`` says whether it has an id of its own."""
+    """An event that a reader holds. It is decoded on demand, because most events in a delay queue are those of other
+    queues."""
 
     tag: int
     routing_key: bytes
     properties: bytes
     redelivered: bool
-    message: Message
-    returns: int
-    named: bool
+    body: bytes
+    _decoded: messages.DecodedMessage | None = None
+
+    @property
+    def decoded(self) -> messages.DecodedMessage:
+        if self._decoded is None:
+            self._decoded = messages.decode(self.properties, self.body)
+        return self._decoded
+
+    @property
+    def message(self) -> Message:
+        return self.decoded.message
+
+    @property
+    def returns(self) -> int:
+        return self.decoded.returns
+
+    @property
+    def named(self) -> bool:
+        """Whether it has an id of its own."""
+        return self.decoded.named
 
     @property
     def key(self) -> str:
@@ -57,13 +76,10 @@ class BrowsedEvent(Struct, gc=False):
 
 
 def seen(page: Sequence[Delivered]) -> list[BrowsedEvent]:
-    events = []
-    for tag, properties, body, key, redelivered, _ in page:
-        decoded = messages.decode(properties, body)
-        events.append(
-            BrowsedEvent(tag, key, properties, bool(redelivered), decoded.message, decoded.returns, decoded.named)
-        )
-    return events
+    return [
+        BrowsedEvent(tag, key, properties, bool(redelivered), body)
+        for tag, properties, body, key, redelivered, _ in page
+    ]
 
 
 Judge = Callable[[list[BrowsedEvent]], Awaitable[Sequence[SweepAction]]]
