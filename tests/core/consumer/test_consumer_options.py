@@ -14,8 +14,6 @@ from testbed.waiting import TIMEOUT
 from tests.core.consumer.limited_events import publish_pages
 from tests.core.consumer.stage import Stage, alive, kill
 
-pytestmark = pytest.mark.medium
-
 APP = "tests.apps.kept_results"
 
 
@@ -41,6 +39,7 @@ def ended_but_unstored(stage: Stage) -> Iterator[None]:
         yield
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["numbers", "async_numbers"])
 def test_results_that_share_a_commit_replace_earlier_ones(anywhere: Stage, queue: str) -> None:
     if anywhere.broker.results is None:
@@ -67,6 +66,7 @@ def test_a_job_whose_result_was_lost_in_a_crash_runs_again(stage: Stage) -> None
     assert read_result(stage, "numbers", event_id) == 7
 
 
+@pytest.mark.medium
 def test_a_stopping_worker_waits_for_the_results(stage: Stage) -> None:
     (event_id,) = stage.publish("numbers", {"n": 7, "do": "gate"})
     consumer = stage.consumer("--queue", "numbers", app=APP)
@@ -78,6 +78,7 @@ def test_a_stopping_worker_waits_for_the_results(stage: Stage) -> None:
     assert read_result(stage, "numbers", event_id) == 7
 
 
+@pytest.mark.medium
 def test_a_unique_job_that_was_sent_ahead_of_busy_slots_is_merged(stage: Stage) -> None:
     stage.consumer("--queue", "pages", app="tests.apps.limited")
     publish_pages(stage, *({"n": 0, "page": f"quick {number}"} for number in range(200)))
