@@ -112,10 +112,11 @@ async def _visit_delayed(
             if is_done():
                 break
             queue = queue_in(event.key)
-            if queue not in judges:
+            seconds = due_in(queue, level, event) if queue in judges else None
+            if seconds is None:
                 actions.append(SweepAction.KEEP)
                 continue
-            action = judges[queue](due_in(level, event), event.message)
+            action = judges[queue](seconds, event.message)
             actions.append(action)
             awaited_ids[level].discard(event.message.id)
             if action is SweepAction.REQUEUE:
@@ -175,9 +176,12 @@ def queue_in(key: str) -> str:
     return topology.queue_of(delays.destination(key))
 
 
-def due_in(level: int, event: BrowsedEvent) -> int:
-    """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due. A retry from release 0.3
-    or earlier lacks its due time, and gets the longest time that may be left."""
+def due_in(queue: str, level: int, event: BrowsedEvent) -> int | None:
+    """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due, or None if it belongs to
+    another queue. A retry from release 0.3 or earlier lacks its due time, and gets the longest time that may be
+    left."""
+    if queue_in(event.key) != queue:
+        return None
     moment = event.early if level < 0 else due_times.due(event.routing_key, event.properties, event.message)
     if moment is not None:
         return max(0, round(moment - time.time()))
