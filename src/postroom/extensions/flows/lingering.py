@@ -25,8 +25,10 @@ Operation = Generator[float, None, T]
 """An operation of a flow that may linger. It yields the seconds for which its caller is to sleep."""
 
 PATIENCE_PER_ROW: Final = 0.00025
-"""Seconds of patience for each checkpoint and each result of an item. That is about ten times the cost of its
+"""Seconds of patience for each checkpoint and each result of an item. That is several times the cost of its
 replay."""
+ASYNC_FACTOR: Final = 4
+"""An async flow has so many times the patience, because it replays each wait on another thread."""
 MIN_ROWS: Final = 40
 MAX_PATIENCE: Final = 1.0  # seconds
 MAX_STAY: Final = 10
@@ -42,10 +44,11 @@ MAX_POLL_INTERVAL: Final = 0.02
 class Lingering:
     """The brief waits of one delivery. ``must_leave`` returns whether the flow has to give up its slot now."""
 
-    def __init__(self, attempt: Attempt, journal: Journal, must_leave: Callable[[], bool]) -> None:
+    def __init__(self, attempt: Attempt, journal: Journal, must_leave: Callable[[], bool], *, is_async: bool) -> None:
         self._attempt = attempt
         self._journal = journal
         self._must_leave = must_leave
+        self._patience_per_row = PATIENCE_PER_ROW * (ASYNC_FACTOR if is_async else 1)
         self._stay = 0.0
         self._durations: deque[float] = deque(maxlen=REMEMBERED_STEPS)
 
@@ -69,7 +72,7 @@ class Lingering:
     @property
     def _patience(self) -> float:
         rows = len(self._journal.history.rows)
-        return 0.0 if rows < MIN_ROWS else min(rows * PATIENCE_PER_ROW, MAX_PATIENCE)
+        return 0.0 if rows < MIN_ROWS else min(rows * self._patience_per_row, MAX_PATIENCE)
 
     def _is_brief(self, seconds: float) -> bool:
         return seconds <= self._patience / 2
