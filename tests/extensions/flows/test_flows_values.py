@@ -410,6 +410,19 @@ def test_sets_in_payloads_and_fields_have_the_same_order_too(postroom):
     assert result_of(postroom, "shop", set("qwertz")) == sorted("qwertz") * 2
 
 
+class Post(pydantic.BaseModel):
+    tags: set[str] | None = None
+
+
+def posts() -> list[Post]:
+    return [Post(), Post(tags=set("qwertz"))]
+
+
+def test_a_set_in_one_of_several_models_has_the_same_order_too(postroom):
+    flow("shop")(lambda run: list(run.step(posts)[1].tags))
+    assert result_of(postroom, "shop") == sorted("qwertz")
+
+
 class Refund(pydantic.BaseModel):
     number: int
 

@@ -8,7 +8,9 @@ of ``exact_classes``. For a value without an annotation it begins with ``shape_o
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from types import UnionType
+from itertools import chain
+from operator import attrgetter
+from types import NoneType, UnionType
 from typing import Any, Final, Union, get_args, get_origin
 
 import msgspec
@@ -22,7 +24,7 @@ from . import exact_classes
 from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, name_of, refuse_unknown, remaining_changes, with_types
 from .problem_note import with_fingerprint
 from .pydantic_types import arguments_type, decoded_by_pydantic
-from .records import fields_of
+from .records import fields_of, is_pydantic
 from .reply import WrongReply, check_result, encode_result
 from .round_trip.changes import ChangeKind, ValueChange
 from .round_trip.comparison import compare, is_builtin
@@ -70,7 +72,8 @@ def with_sorted_sets(value: Any) -> Any:
             return SortedSet(value)
         return SortedFrozenSet(value)
     if isinstance(value, list):
-        value[:] = map(with_sorted_sets, value)
+        if not _has_only_scalars(value):
+            value[:] = map(with_sorted_sets, value)
     elif isinstance(value, dict):
         value.update({key: with_sorted_sets(item) for key, item in value.items()})
     elif type(value) is tuple:
@@ -81,6 +84,15 @@ def with_sorted_sets(value: Any) -> Any:
             if not scalar_name(field.__class__):
                 assign(value, name, with_sorted_sets(field))
     return value
+
+
+def _has_only_scalars(items: list[Any]) -> bool:
+    """Returns True for scalars, and for models whose fields are scalars. It is far quicker than visiting each."""
+    classes = set(map(type, items))
+    if all(map(is_pydantic, classes)) and not any(map(attrgetter("model_extra"), items)):
+        field_values = chain.from_iterable(map(dict.values, map(vars, items)))
+        classes = set(map(type, field_values))
+    return all(map(scalar_name, classes - {NoneType}))
 
 
 @lru_cache(1000)
