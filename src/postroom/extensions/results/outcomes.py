@@ -46,7 +46,9 @@ from .stored_outcome import SOURCES, StoredOutcome, decode_outcome
 log = logging.getLogger("postroom")
 
 MAX_SHARED_ROWS: Final = 64
-"""The most results that share a statement. Their number is a power of two, so that few statements are prepared."""
+"""The most results that share a statement."""
+SHARED_ROWS_STEP: Final = 8
+"""A statement has fewer results than this, or a multiple of it, so that few statements are prepared."""
 MAX_SHARED_BYTES: Final = 64_000
 """A larger result is stored by its handler's own thread, so that few of them are in memory."""
 
@@ -250,7 +252,9 @@ def _store_last_writes(writes: list[_ResultWrite]) -> list[Exception | None]:
     for _, group in groupby(writes, attrgetter("epoch")):
         remaining = list(group)
         while remaining:
-            count = min(MAX_SHARED_ROWS, 2 ** (len(remaining).bit_length() - 1))
+            count = min(MAX_SHARED_ROWS, len(remaining))
+            if count > SHARED_ROWS_STEP:
+                count -= count % SHARED_ROWS_STEP
             errors += _try_to_store(remaining[:count])
             del remaining[:count]
     return errors
