@@ -202,7 +202,7 @@ def number(headers: Mapping[str, Header], name: str, default: int = 0) -> int:
 def moment(headers: Mapping[str, Header], name: str) -> float | None:
     """Returns a numeric header, usually a time, as a float. Returns None if it is missing, no number or too large."""
     value = headers.get(name)
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    if value is None or isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
     if abs(value) < _MAX_EXACT_FLOAT:
         return float(value)

@@ -212,8 +212,6 @@ def _source_to_read(sources: Mapping[str, str], header: str, headers: Headers) -
     if header == h.KEY and h.REPLY_TO in headers:  # A request has no place in an order.
         return None
     source = _parse_source(text)
-    if source.version and source.version != h.number(headers, h.VERSION, 1):
-        return None
     key = h.text(headers, header)
     if header == h.UNIQUE_BY:
         is_current = key == source.label
@@ -225,7 +223,11 @@ def _source_to_read(sources: Mapping[str, str], header: str, headers: Headers) -
         # Other programs, and releases up to 0.7, do not say where a key comes from. Their keys are kept.
         origin = headers.get(_ORIGIN_HEADERS[header], source.name)
         is_current = bool(key) and origin == source.name and key.startswith(source.secret_prefix)
-    return None if is_current else source
+    if is_current:
+        return None
+    if source.version and source.version != h.number(headers, h.VERSION, 1):
+        return None
+    return source
 
 
 @lru_cache(10_000)

@@ -184,7 +184,7 @@ class Lines:
         uniqueness = self.rules.uniqueness_of(headers)
         name = leaf(path)
         line = self._tree.line(name)
-        earlier = self._unique.find_waiting(path)
+        earlier = self._unique.find_waiting(line)
         earlier_due_at = line.deferred_until if line.deferral is Deferral.RETRY else 0.0
         is_kept = True
         if uniqueness is None:
@@ -246,7 +246,7 @@ class Lines:
     @property
     def is_startable(self) -> bool:
         """Whether ``take`` may find an event."""
-        return bool(self.head.root.waiting) and self._tree.is_open(QUEUE)
+        return bool(self.head.root.waiting) and self._tree.is_open(QUEUE, self.head.root)
 
     @property
     def next_timer(self) -> float:
@@ -338,7 +338,8 @@ class Lines:
         was cancelled, or if all lines of the chosen priority turn out to be closed. If a query is needed, it reads
         ``read_ahead`` lines at once."""
         name = leaf(start)
-        next_event = self._pop_next_event(name, _next_priority(self._tree.line(name)), read_ahead)
+        line = self._tree.line(name)
+        next_event = self._pop_next_event(name, line, _next_priority(line), read_ahead)
         if next_event is None:
             return []
         number, priority, subpath = next_event
@@ -360,12 +361,13 @@ class Lines:
         self._tree.offer_path(subpath)
         return events
 
-    def _pop_next_event(self, name: str, offered_priority: int, read_ahead: int) -> tuple[int, int, LinePath] | None:
+    def _pop_next_event(
+        self, name: str, line: Line, offered_priority: int, read_ahead: int
+    ) -> tuple[int, int, LinePath] | None:
         """Removes the next event from a line or from the open lines below it.
 
         Returns the event's number, its priority, and its path from this line. The lines on that path have left their
         parents. Returns None as soon as the line has no entries of ``offered_priority`` left."""
-        line = self._tree.line(name)
         fifos = Fifos(self._tree.rows, name, line)
         while offered_priority in line.waiting:
             priority = _next_priority(line)
@@ -373,10 +375,11 @@ class Lines:
             entry = fifos.pop(priority)
             if isinstance(entry, int):
                 return entry, priority, ()
-            self._tree.line(entry).offered.discard(priority)
-            if not self._tree.is_open(entry):
+            child = self._tree.line(entry)
+            child.offered.discard(priority)
+            if not self._tree.is_open(entry, child):
                 continue
-            next_event = self._pop_next_event(entry, priority, read_ahead)
+            next_event = self._pop_next_event(entry, child, priority, read_ahead)
             if next_event is not None:
                 number, event_priority, subpath = next_event
                 return number, event_priority, (entry, *subpath)
@@ -402,7 +405,7 @@ class Lines:
             if has_expired:
                 continue
             line.starts += 1
-            if interval := self._get_interval(name):
+            if interval := self.limits.get(name).interval:
                 line.next_start = advance_start(line.next_start, self.now, interval)
                 line.interval = interval
                 line.last_start = number

@@ -224,12 +224,13 @@ class RowCache:
 
     def get(self, key: str, decoder: "msgpack.Decoder[T]", default_state: bytes) -> T:
         """Returns a row's value. A row that does not exist has the state ``default_state``."""
-        if key not in self._decoded:
+        value = self._decoded.get(key)
+        if value is None:
             if key not in self._stored:
                 self.load([key])
             state, _ = self._stored[key]
-            self._decoded[key] = decoder.decode(state or default_state)
-        value = self.used[key] = self._decoded[key]
+            value = self._decoded[key] = decoder.decode(state or default_state)
+        self.used[key] = value
         return value  # type: ignore[return-value]
 
     def save(self, key: str, value: object, timer: float | None = None) -> RowChange | None:

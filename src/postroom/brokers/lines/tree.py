@@ -57,11 +57,8 @@ class LineTree:
             return self.head.root
         return self.rows.get(name, _line_decoder, _EMPTY_LINE)
 
-    def is_open(self, name: str) -> bool:
+    def is_open(self, name: str, line: Line) -> bool:
         """Returns whether the line may start an event now."""
-        return self._is_open(name, self.line(name))
-
-    def _is_open(self, name: str, line: Line) -> bool:
         limits = self.limits.get(name)
         if limits.is_paused or line.closed_until > self.now:
             return False
@@ -75,7 +72,7 @@ class LineTree:
         line = self.line(name)
         if line.deferral is not None and line.deferred_until <= self.now:
             self.end_deferral(line)
-        if not line.offered.issuperset(line.waiting) and self._is_open(name, line):
+        if line.waiting and not line.offered.issuperset(line.waiting) and self.is_open(name, line):
             priorities = line.waiting.keys() - line.offered
             for priority in priorities:
                 self.fifos(line.parent).append(priority, name)

@@ -14,7 +14,7 @@ from postroom.base.policy.key_rules import LinePath, Uniqueness, unique_key
 from postroom.base.wire import headers as h
 
 from .events import Arrival, ClaimedEvent, EventLookup
-from .rows import Deferral, UniqueWinner
+from .rows import Deferral, Line, UniqueWinner
 from .tree import DUPLICATES, LineTree, leaf
 
 # For each waiting duplicate, these rows store the id of its *winner*, which is the event that was kept instead.
@@ -53,7 +53,7 @@ class UniqueKeys:
         line = self._tree.line(leaf(path))
         self._events.add(arrival)
         event = make_winner(arrival, uniqueness, arrival.ready_at)
-        rival = self._find_rival(event, path)
+        rival = self._find_rival(event, line, path)
         awaits_retry = line.deferral is Deferral.RETRY
         if rival is not None and not awaits_retry and not self._events.has_expired(rival.number, self._tree.now):
             event.since = rival.since
@@ -72,22 +72,23 @@ class UniqueKeys:
             self._tree.defer(leaf(path), Deferral.DEBOUNCE, debounce_end)
         return is_kept
 
-    def find_waiting(self, path: LinePath) -> UniqueWinner | None:
+    def find_waiting(self, line: Line) -> UniqueWinner | None:
         """Returns the event that a line keeps, if it can still run and a later one may replace it."""
-        kept = self._tree.line(leaf(path)).kept
+        kept = line.kept
         if kept is None or kept.keep != "latest" or not self._events.exists(kept.number):
             return None
         return None if self._events.has_expired(kept.number, self._tree.now) else kept
 
     def start(self, number: int, path: LinePath) -> UniqueWinner | None:
         """Records that an event leaves its line to run. Returns the line's record of it, if it was the kept one."""
-        line = self._tree.line(leaf(path))
+        name = leaf(path)
+        line = self._tree.line(name)
         event = line.kept
         if event is None or event.number != number:
             return None
         if event.keep == "latest":
             line.kept = None
-        if self._tree.limits.get(leaf(path)).at_once != 1:
+        if self._tree.limits.get(name).at_once != 1:
             line.started = event
         return event
 
@@ -104,7 +105,7 @@ class UniqueKeys:
         if line.started is not None and _supersedes(line.started, event):
             self.discard(event.number, line.started.id)
             return None
-        rival = self._find_rival(event, path)
+        rival = self._find_rival(event, line, path)
         if rival is not None and self._prevails(rival, event):
             self._merge_into(rival, event, path)
             self.bring_forward(path, due_at)
@@ -125,9 +126,8 @@ class UniqueKeys:
             if h.GENERATION not in self._events.headers(line.kept.number):
                 self._tree.open_by(leaf(path), line.kept.number, min(due_at, line.deferred_until))
 
-    def _find_rival(self, event: UniqueWinner, path: LinePath) -> UniqueWinner | None:
+    def _find_rival(self, event: UniqueWinner, line: Line, path: LinePath) -> UniqueWinner | None:
         """Returns the event that the line keeps for the same key. Forgets one that has been cancelled."""
-        line = self._tree.line(leaf(path))
         rival = line.kept
         if rival is None:
             return None
