@@ -90,7 +90,7 @@ def _has_only_scalars(items: list[Any]) -> bool:
     """Returns True for scalars, and for models whose fields are scalars. It is far quicker than visiting each."""
     classes = set(map(type, items))
     if all(map(is_pydantic, classes)) and not any(map(attrgetter("model_extra"), items)):
-        field_values = chain.from_iterable(map(dict.values, map(vars, items)))
+        field_values = chain.from_iterable(vars(item).values() for item in items)
         classes = set(map(type, field_values))
     return all(map(scalar_name, classes - {NoneType}))
 
