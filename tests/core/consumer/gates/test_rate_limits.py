@@ -118,6 +118,25 @@ def test_a_key_with_a_large_backlog_leaves_room_for_others(clock: Clock) -> None
 
 
 @pytest.mark.parametrize(
+    ("throttle", "keys", "count", "mean", "age", "kept"),
+    [
+        pytest.param(Throttle(interval=0.002, by_key=True), 4, 1024, 0.001, 5, 1024, id="high rates"),
+        pytest.param(Throttle(interval=0.1, by_key=True), 100, 2000, 0.01, 5, 2000, id="many keys"),
+        pytest.param(Throttle(interval=0.1, by_key=True), 12, 256, 0.01, 0.5, 256, id="a new backlog"),
+        pytest.param(Throttle(interval=1, by_key=True), 1, 256, 0.01, 0.5, 31, id="a new backlog at a low rate"),
+        pytest.param(Throttle(interval=0.1, by_key=True), 1, 256, 0.01, 5, 64, id="one crowded key"),
+        pytest.param(Throttle(interval=0.002, by_key=True), 1, 256, 1.0, 5, 64, id="slow jobs"),
+        pytest.param(Throttle(at_once=1, interval=0.002, by_key=True), 1, 256, 0.001, 0.5, 64, id="a limit"),
+    ],
+)
+def test_only_a_backlog_that_moves_slowly_is_postponed(
+    clock: Clock, throttle: Throttle, keys: int, count: int, mean: float, age: float, kept: int
+) -> None:
+    waiting = [event(str(number % keys)) for number in range(count)]
+    assert count - len(RateLimits(throttle).choose_postponements(waiting, mean, 20, clock.now - age)) == kept
+
+
+@pytest.mark.parametrize(
     ("interval", "keys", "singly"), [(0.001, "aaaa", False), (1, "abcd", False), (1, "ab", True), (1, "aabc", True)]
 )
 def test_only_a_high_rate_or_many_keys_start_in_groups(interval: float, keys: str, singly: bool) -> None:

@@ -55,6 +55,16 @@ def test_a_high_rate_is_reached_on_rabbitmq(simulated, name, seconds, workers):
     check_rate(simulated, name, seconds, workers)
 
 
+@pytest.mark.slow
+@on_simulated_rabbitmq
+@pytest.mark.parametrize("name", ["by_many_keys", "by_key"])
+def test_the_rates_of_keys_are_reached_on_rabbitmq(simulated, name):
+    for _ in range(2):
+        simulated.consumer("--queue", name, app=APP)
+    time.sleep(10)  # Workers that start together need some seconds to divide the shards.
+    check_rate(simulated, name, 0.01, workers=0)
+
+
 @pytest.mark.medium
 def test_a_high_rate_obeys_a_pause_and_a_lower_rate(simulated):
     app = start_backlog(simulated, "for_all", 2000)

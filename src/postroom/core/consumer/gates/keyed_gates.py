@@ -329,7 +329,9 @@ class LocalKeys(KeyedGate):
         if self._limits is None:
             return []
         queue = self._queue
-        postponements = self._limits.choose_postponements(queue.waiting, queue.timing.mean, queue.capacity.slots)
+        postponements = self._limits.choose_postponements(
+            queue.waiting, queue.timing.mean, queue.capacity.slots, queue.waiting.since
+        )
         for event, _ in postponements:
             queue.waiting.discard(event)
         return postponements

@@ -30,6 +30,8 @@ MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back afte
 MAX_PREFETCH: Final = 256
 CROWDED_BACKLOG: Final = 200  # waiting events from which one key must leave room for others
 MAX_SHARE: Final = 64  # events of one key that stay when the queue is crowded
+MIN_DELAY: Final = 1.0  # seconds; RabbitMQ returns no postponed event sooner
+BRISK_PACE: Final = 500  # starts a second from which a backlog moves on without being postponed
 MAX_DELAY: Final = 3600.0  # seconds by which the rate limit postpones an event
 MAX_DELAY_CROWDED: Final = 300.0  # seconds by which an event is postponed to make room for other keys
 EARLY_RETURN_FACTOR: Final = (
@@ -181,12 +183,12 @@ class RateLimits:
         return max(0.0, earliest_start - now)
 
     def choose_postponements(
-        self, waiting: Sequence[InFlightEvent], mean_seconds: float | None, slots: int
+        self, waiting: Sequence[InFlightEvent], mean_seconds: float | None, slots: int, since: float = 0.0
     ) -> list[tuple[InFlightEvent, float]]:
         """Returns the events to postpone in the broker, each with its delay, and counts them as postponed: those that
         the rate would block for too long and, if many are waiting, those that would crowd out other keys.
         ``mean_seconds`` is an event's average run time, if known. ``slots`` is the number of events that can run at
-        once."""
+        once. Events have been waiting without a break ``since`` that monotonic time."""
         interval = self.throttle.interval
         now = time.monotonic()
         is_crowded = self.throttle.by_key and len(waiting) >= CROWDED_BACKLOG
@@ -197,6 +199,17 @@ class RateLimits:
         waiting_counts = Counter(map(self._key, waiting))
         # So that a further key always finds room.
         share = max(1, min(MAX_SHARE, CROWDED_BACKLOG // (len(waiting_counts) + 1)))
+        if interval and not self.throttle.at_once:
+            # Postponing an event costs more than starting it, and its key may run dry meanwhile. So keep those that
+            # start soon. At the beginning of a backlog it is too early to tell, because keys and slots are added.
+            soon = max(MIN_DELAY, len(waiting) / BRISK_PACE)
+            if now - since < MIN_DELAY:
+                share = len(waiting)
+            elif len(waiting) * (mean_seconds or 0.0) / slots <= soon:
+                share = max(share, int(soon / interval))
+        busiest_count = max(waiting_counts.values())
+        if busiest_count <= share and interval * busiest_count < max_wait:
+            return []
         earlier_counts: Counter[str] = Counter()
         postponements = []
         for event in waiting:
