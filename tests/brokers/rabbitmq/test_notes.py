@@ -47,6 +47,18 @@ def test_a_note_has_no_text_of_an_error(broker):
 
 
 @pytest.mark.rabbitmq
+def test_a_note_about_a_flow_does_not_apply_to_its_next_wake_up(broker):
+    queue = new_queue()
+    first, second = (Message("flow", b"{}", {h.RUNNER: token}, 1_800_000_000.0) for token in ("first", "second"))
+    broker.publish(queue, [first, second], 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        delivery, _ = consumer.take(queue, 2)
+        assert consumer.note(delivery, first.headers | {h.STARTED: True})
+    with closing(Consumer(broker)) as consumer:
+        assert [h.STARTED in delivery.message.headers for delivery in consumer.take(queue, 2)] == [True, False]
+
+
+@pytest.mark.rabbitmq
 def test_starts_keep_their_released_format(broker, rabbit_node):
     queue, sent = CELERY_PREFIX + new_queue(), [Message(name, b"{}", {}, 1.5) for name in "abc"]
     stream = f"postroom.starts.{queue}"

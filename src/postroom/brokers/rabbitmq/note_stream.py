@@ -82,8 +82,10 @@ def declaration(queue: str) -> Declaration:
 
 
 def digest(message: Message, context: str = "") -> bytes:
-    """Returns the eight bytes that stand for an event in a note. They differ for each retry and each ``context``."""
-    event = f"{context}{message.id} {h.number(message.headers, h.GENERATION)} {message.published}"
+    """Returns the eight bytes that stand for an event in a note. They differ for each retry, each wake-up of a flow
+    and each ``context``."""
+    generation = h.number(message.headers, h.GENERATION)
+    event = f"{context}{message.id} {generation} {message.published}{h.continuation_token(message.headers)}"
     return hashlib.blake2b(event.encode("utf-8", "surrogatepass"), digest_size=8).digest()
 
 
