@@ -13,7 +13,6 @@ from statistics import median
 import msgspec
 
 from benchmarks.apps.count import Visit, visit
-from benchmarks.apps.wake import wake
 from benchmarks.speed.losses import purge_backlog
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
 from postroom.base.system.container import cores
@@ -145,6 +144,8 @@ class Bench:
         if publish:
             publish()
         else:
+            from benchmarks.apps.wake import wake  # Its import declares a queue, which other processes must not have.
+
             queue_json_publish(wake, {"sent": time.monotonic()})
         if not until(lambda: bool(self.here.effects("waits")), TIMEOUT):
             raise RuntimeError(f"nothing is consumed:\n{self.here.log()[-3000:]}")
