@@ -32,6 +32,12 @@ EVERYDAY_MEASURES = {
     "the longest wait": ("longest_ms", "{:,.0f} ms"),
     "a burst of 300 invitations": ("burst_seconds", SECONDS),
 }
+EVERYDAY_HEADINGS = (
+    "other jobs: the 95th percentile of their waits",
+    "other jobs: the longest wait",
+    "the burst's 300 jobs: time until all have finished",
+)
+"""The chart's heading for each measure. The waits leave out the jobs of the burst."""
 TASK_PEERS = ("django-tasks-db", "django-ox", "dj-queue", "django-vtasks")
 TASK_BACKENDS = ("Postroom", *TASK_PEERS)
 TASK_ENQUEUES = {"an enqueue": "outside_ms", "an enqueue in a transaction": "in_transaction_ms"}
@@ -271,10 +277,10 @@ def _format_table(case: str, machine: str, shown: Mapping[str, str]) -> str:
 
 def _draw_everyday(rows: Mapping[str, str]) -> None:
     groups = {
-        measure: {system: rows[f"{measure}: {system}"] for system in EVERYDAY_SYSTEMS}
-        for measure in EVERYDAY_MEASURES
+        heading: {system: rows[f"{measure}: {system}"] for system in EVERYDAY_SYSTEMS}
+        for heading, measure in zip(EVERYDAY_HEADINGS, EVERYDAY_MEASURES, strict=True)
     }
-    CHART.write_text(chart.bars("Mixed traffic: shorter is better", groups), "utf-8")
+    CHART.write_text(chart.bars("A burst amid other jobs: shorter is better", groups), "utf-8")
 
 
 def _shown(figures: Any, path: str, form: str) -> str:
