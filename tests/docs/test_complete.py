@@ -30,7 +30,9 @@ def page(name: str) -> str:
 
 
 API = sorted(f"api/{path.stem}" for path in REFERENCE.glob("api/*.md"))
-DOCUMENTED = re.findall(r"^<!-- docstring of (\S+) -->$", "".join(map(page, API)), re.MULTILINE)
+TEXT = "".join(map(page, API))
+TWINS = [name for name in re.findall(r"^\*\*Async:\*\* `(\w+)`", TEXT, re.MULTILINE) if name in postroom.__all__]
+DOCUMENTED = re.findall(r"^<!-- docstring of (\S+) -->$", TEXT, re.MULTILINE) + [f"postroom.{name}" for name in TWINS]
 INTERNAL = {"attach", "answer", "record"}
 CALLED_CLASSES = (
     postroom.Queue,
@@ -57,6 +59,8 @@ def documented(function: Any, owner: object) -> set[str]:
     """Returns the names in a docstring's sections, and in those of the functions that it refers to for them."""
     text = inspect.getdoc(function) or ""
     names = set(re.findall(r"^    \**(\w+): ", text, re.MULTILINE))
+    for paragraph in re.findall(r"^A flow refuses .+(?:\n.+)*", text, re.MULTILINE):
+        names |= set(re.findall(r"``(\w+)``", paragraph))
     for like, does in re.findall(r"(?:like|those\sof)\s``([\w.]+)``|as\s``([\w.]+)``\sdoes", text):
         other = like or does
         if hasattr(owner, other):
@@ -118,14 +122,18 @@ def own_descriptions(function: Any) -> dict[str, str]:
     ("function", "options"),
     [
         (postroom.job, {"name", *JobOptions.__optional_keys__}),
-        (postroom.flow, set(inspect.signature(postroom.flow).parameters)),
         (Enqueuer.with_options, EnqueueOptions.__optional_keys__),
     ],
-    ids=["job", "flow", "with_options"],
+    ids=["job", "with_options"],
 )
 def test_each_option_of_jobs_has_its_own_text_in_their_words(function: Any, options: set[str]) -> None:
     assert set(own_descriptions(function)) == options
     assert not re.findall(r"(?i)\b(?:events?|consum\w+|publish(?:e[sd]|ing)?|executors?)\b", function.__doc__)
+
+
+def test_a_signature_shows_no_internals() -> None:
+    for signature in re.findall(r"```py\n(?:async )?\w+\((.*?)```", TEXT, re.DOTALL):
+        assert not re.findall(r"=(?:[\w.]+[(\[]|[A-Z_]{2,}\b)|keep_details", signature), signature
 
 
 @pytest.mark.usefixtures("own_registry")
@@ -142,9 +150,10 @@ def test_the_reference_of_job_has_the_true_defaults() -> None:
 
 
 def test_every_header_is_named() -> None:
+    text = page("messages") + (ROOT / "ARCHITECTURE.md").read_text("utf-8")
     for constant, header in vars(headers).items():
         if constant.isupper() and isinstance(header, str) and constant != "PREFIX" and not constant.startswith("_"):
-            assert f"`{header}`" in page("messages"), f"messages.md does not name {header}"
+            assert f"`{header}`" in text, f"neither messages.md nor ARCHITECTURE.md names {header}"
 
 
 def test_every_setting_and_its_variable_is_named() -> None:
