@@ -50,7 +50,6 @@ nav:
       - Django's tasks: how-to/django-tasks.md
       - FastAPI: how-to/fastapi.md
       - Flask: how-to/flask.md
-      - Which API to use: how-to/which-api.md
       - Migrate from Celery: migrate/celery.md
       - Migrate from RQ, Dramatiq, Huey or django-q2: migrate/others.md
       - Compare with other queues: compare.md
