@@ -3,6 +3,9 @@
 A page marks the place with ``<!-- docstring of postroom.job -->`` and ``<!-- end -->``, and the rest of it is written
 by hand. Some public names are assembled at run time, and most are defined in private modules. So each is first copied
 with only its public members, and with annotations that name no module.
+
+An async twin, such as ``aenqueue``, is named below its original. The first sentence of its docstring only refers to
+the original, and is left out.
 """
 
 import inspect
@@ -14,7 +17,9 @@ from typing import Any
 
 import griffe
 
-from postroom.core.queues.option_table import DEFAULTS
+from postroom.base.settings import SETTINGS
+from postroom.core.queues.option_table import OPTIONS
+from postroom.operate.events.find import JOB_STATES
 
 ROOT = Path(__file__).resolve().parents[1]
 REFERENCE = ROOT / "docs" / "reference"
@@ -26,21 +31,28 @@ WIDTH = 118
 CALLED_CLASSES = {
     "assign_queue": "core.queues.assign.AssignHandler",
     "flow": "extensions.flow.DeclareFlow",
-    "faults": "testing.fault_mode.Faults",
+    "testing.faults": "testing.fault_mode.Faults",
 }
 METHODS_FROM = {
     "Job": ("extensions.jobs.enqueuer.Enqueuer", "extensions.jobs.observer.Observer", "core.queues.queue.Route"),
     "PostroomMixin": ("testing.room.PostroomFixture",),
 }
 OPTION_TYPES = {
+    "Queue": "core.queues.queue.QueueOptions",
     "job": "extensions.jobs.decorator.JobOptions",
     "set_limits": "core.queues.queue.LimitOptions",
     "with_options": "extensions.jobs.enqueuer.EnqueueOptions",
 }
 """The TypedDict that has the annotations of a function's ``**options``."""
 
+DECLARATIONS = ("AssignHandler", "DeclareFlow")
+"""Their signatures show ``**options``, as that of ``job`` does, because no value stands for an omitted option."""
+
 MEMBERS = {
-    "Queue": ("set_limits", "aset_limits"),
+    "Queue": (),
+    "RetryRule": (),
+    "Event": ("done",),
+    "LoopQueueProcessingWorker": ("consume_batch", "consume"),
     "PostroomFixture": (),
     "AsyncRun": ("once",),
     "BatchWorker": ("consume_batch",),
@@ -57,7 +69,16 @@ ALIASES = {
     "QueueLike": "Queue | Job | str",
     "Pause": "float | timedelta | datetime",
     "Missed": "str",
+    "Every": "str | float | timedelta | ScheduleTimes",
+    "JobStateOrPhase": "str",
+    "PhaseName": "str",
+    "StateName": "str",
+    "State": "str",
+    "BlockedBy": "str",
+    "AroundPublish": "Callable",
 }
+
+COMPUTED_DEFAULTS = {"get_args(JobState)": repr(JOB_STATES)}
 
 SECTION_TITLES = {
     griffe.DocstringSectionParameters: "Parameters",
@@ -153,10 +174,10 @@ class Copier:
         self.links = links
 
     def public(self, path: str) -> Any:
-        name = path.rpartition(".")[2]
-        source = self.package[CALLED_CLASSES.get(name, path)]
-        if name in CALLED_CLASSES or source.is_function:
-            return self.function(name, source)
+        module, _, name = path.rpartition(".")
+        source = self.package[CALLED_CLASSES.get(path, path)]
+        if path in CALLED_CLASSES or source.is_function:
+            return self.function(name, source, self.package[module] if module else self.package)
         if source.is_attribute:
             return griffe.Attribute(name, docstring=source.docstring)
         copy, constructor = griffe.Class(name), self.function("__init__", source)
@@ -167,22 +188,26 @@ class Copier:
         declared = {*source.all_members, *OVERLOADED}
         for owner in owners:
             for key, member in (owner.members | owner.inherited_members).items():
-                if key in MEMBERS.get(name, declared) and not key.startswith("_") and member.docstring:
+                is_twin = key.startswith("a") and key[1:] in owner.all_members
+                is_public = key in MEMBERS.get(name, declared) and not key.startswith("_")
+                if is_public and member.docstring and not is_twin:
                     if member.is_function:
-                        its = self.function(key, member)
+                        its = self.function(key, member, owner)
                     else:
                         its = griffe.Attribute(key, docstring=member.docstring)
                     copy.set_member(key, its)
         return copy
 
-    def function(self, name: str, source: Any) -> griffe.Function:
-        """Copies a function, or the constructor of a class with the class's docstring."""
-        copy = griffe.Function(name, parameters=griffe.Parameters(*parameters(source)))
+    def function(self, name: str, source: Any, owner: Any = None) -> griffe.Function:
+        """Copies a function, or the constructor of a class with the class's docstring. ``owner`` is the module or
+        class that may have its async twin."""
+        declared = {each.name: each for each in parameters(source)}
+        copy = griffe.Function(name, parameters=griffe.Parameters(*declared.values()))
         if source.is_function:
             copy.returns = plain(source.returns)
             copy.labels = source.labels & {"async"}
         text = (source.docstring or source.mro()[0].docstring).value
-        copy.docstring = griffe.Docstring(re.sub(r"``(\w+)``", self.link, text), parent=copy)
+        copy.docstring = griffe.Docstring(self.linked(text), parent=copy)
         copy.docstring.parsed = copy.docstring.parse(
             "google", returns_multiple_items=False, returns_named_value=False, warn_missing_types=False
         )
@@ -191,13 +216,49 @@ class Copier:
                 for each in section.value:
                     each.annotation = plain(each.annotation or source.all_members[each.name].annotation)
             elif isinstance(section, griffe.DocstringSectionOtherParameters):
-                types = self.package[OPTION_TYPES[name]].all_members
+                typed_dict = OPTION_TYPES.get(source.name)
+                types = self.package[typed_dict].all_members if typed_dict else declared
                 for option in section.value:
                     option.annotation = plain(types[option.name].annotation)
+            elif isinstance(section, griffe.DocstringSectionParameters) and name == "configure":
+                section.value = [each for each in section.value if each.name not in SETTINGS]
+        copy.parameters = griffe.Parameters(*shown_parameters(source.name, declared.values()))
+        if owner is not None and f"a{name}" in owner.all_members:
+            note = twin_note(source, owner.all_members[f"a{name}"])
+            copy.docstring.parsed.append(griffe.DocstringSectionText(self.linked(note)))
         return copy
 
-    def link(self, name: re.Match[str]) -> str:
-        return f"[{name[0]}]({self.links[name[1]]})" if name[1] in self.links else name[0]
+    def linked(self, text: str) -> str:
+        """Links each public name in the text, and each method that is written as ``Class.method``."""
+        return re.sub(r"``(\w+)(?:\.(\w+))?``", self.link, text)
+
+    def link(self, mention: re.Match[str]) -> str:
+        text, name, method = mention[0], mention[1], mention[2]
+        if name not in self.links:
+            return text
+        page = self.links[name].partition("#")[0]
+        target = f"{page}#{name.lower()}{method}" if method else self.links[name]
+        return f"[{text}]({target})"
+
+
+def twin_note(original: Any, twin: Any) -> str:
+    """Returns the paragraph that names an async twin, and says how it differs."""
+    lacking = [f"``{each.name}``" for each in original.parameters if each.name not in twin.parameters]
+    without = f", without {' and '.join(lacking)}" if lacking else ""
+    differences = " ".join(twin.docstring.value.split()).partition(". ")[2]
+    return f"**Async:** `{twin.name}`{without}. {differences}"
+
+
+def shown_parameters(name: str, declared: Iterable[griffe.Parameter]) -> list[griffe.Parameter]:
+    """Returns the parameters for a signature, in which one stands for all options or all settings."""
+    if name in DECLARATIONS:
+        folded, rest = OPTIONS.keys() - {"queue"}, "options"
+    elif name == "configure":
+        folded, rest = set(SETTINGS), "settings"
+    else:
+        return list(declared)
+    own = [each for each in declared if each.name not in folded]
+    return [*own, griffe.Parameter(rest, kind=griffe.ParameterKind.var_keyword)]
 
 
 def signature(public: Any) -> str:
@@ -222,9 +283,6 @@ def parameters(source: Any) -> list[griffe.Parameter]:
     """Returns the parameters of a function or a class. Those of a class without ``__init__`` are its fields."""
     if source.is_function or "__init__" in source.all_members:
         found = [(each, each.kind, each.default) for each in source.parameters]
-        if source.name == "Queue":  # Its last parameter is ``**options``.
-            options = source.package["core.queues.queue.QueueOptions"].members.values()
-            found[-1:] = [(each, griffe.ParameterKind.keyword_only, repr(DEFAULTS[each.name])) for each in options]
     else:
         kinds = griffe.ParameterKind
         fields = {name: each for base in reversed([source, *source.mro()]) for name, each in base.members.items()}
@@ -234,20 +292,16 @@ def parameters(source: Any) -> list[griffe.Parameter]:
             if each.is_attribute and each.annotation and "instance-attribute" in each.labels
         ]
     return [
-        griffe.Parameter(
-            each.name, annotation=plain(each.annotation), kind=kind, default=value(source, each.name, default)
-        )
+        griffe.Parameter(each.name, annotation=plain(each.annotation), kind=kind, default=value(source, default))
         for each, kind, default in found
     ]
 
 
-def value(source: Any, name: str, default: Any) -> str | None:
+def value(source: Any, default: Any) -> str | None:
     """Returns a default as text, with the value of a constant in place of its name."""
-    if str(default) == "UNSET" or str(default).startswith(("DEFAULTS[", "Options().")):
-        return repr(DEFAULTS[name])
-    if isinstance(default, griffe.ExprName) and default.name.isupper():
+    if isinstance(default, griffe.ExprName) and default.name.isupper() and default.name != "UNSET":
         default = source.modules_collection[default.canonical_path].value
-    return None if default is None else str(default)
+    return None if default is None else COMPUTED_DEFAULTS.get(str(default), str(default))
 
 
 def plain(annotation: Any) -> str | None:

@@ -27,7 +27,7 @@ class SettingsError(PostroomError):
 
 
 class DeclarationError(PostroomError):
-    """A job, a queue or a handler has an invalid declaration. It is usually raised at import time."""
+    """A job, a flow or a queue has an invalid declaration. It is usually raised at import time."""
 
 
 class UnknownQueue(PostroomError):
@@ -35,7 +35,7 @@ class UnknownQueue(PostroomError):
 
 
 class WrongPayload(PostroomError):
-    """A payload does not match its queue's type, or is too large. Nothing was sent."""
+    """A job's arguments do not match their types, or are too large. Nothing was sent."""
 
 
 class BrokerError(PostroomError):
@@ -79,7 +79,7 @@ class OutboxError(PostroomError):
 
 
 class RequestFailed(PostroomError):
-    """The handler of a request raised an exception.
+    """The job of a request raised an exception.
 
     Attributes:
         error (str): The exception's name, with its module unless it is built in or Postroom's own: ``ValueError``,

@@ -35,7 +35,7 @@ MAX_REQUEST_RETRIES: Final = 3
 
 
 class InterruptConsumeError(Exception):
-    """Raise it in a processor to end the event, or the whole batch, without a retry."""
+    """Raise it in a processor to end the job, or the whole batch, without a retry."""
 
 
 class WorkerTimeoutError(Exception):
@@ -50,11 +50,11 @@ class WorkerTimeoutError(Exception):
 
 
 class QueueProcessingWorker(ABC):
-    """A processor of single events. Each process that serves its queue creates one instance.
+    """A processor of single jobs. Each process that serves its queue creates one instance.
 
     Attributes:
-        MAX_CONSUME_SECONDS: The time limit for each event, 30 by default, or None for no limit.
-        PREFETCH: How many events a worker holds, 100 by default.
+        MAX_CONSUME_SECONDS: The time limit for each job, 30 by default, or None for no limit.
+        PREFETCH: How many jobs a worker holds, 100 by default.
         queue_name: The name of its queue.
         worker_num: The value of ``process_queue --worker_num``, or None.
     """
@@ -74,14 +74,14 @@ class QueueProcessingWorker(ABC):
         """Runs once, before ``start``."""
 
     def start(self) -> None:  # noqa: B027 - The hook is optional.
-        """Runs once, before the first event, and must return."""
+        """Runs once, before the first job, and must return."""
 
     def stop(self) -> None:  # noqa: B027 - The hook is optional.
         """Runs when the process stops normally."""
 
     @abstractmethod
     def consume(self, event: dict[str, Any]) -> None:
-        """Handles one event. An exception is a failed attempt.
+        """Runs one job. An exception is a failed attempt.
 
         Args:
             event: The payload.
@@ -101,13 +101,14 @@ class QueueProcessingWorker(ABC):
 
 
 class LoopQueueProcessingWorker(QueueProcessingWorker):
-    """A processor of batches. A batch has ``MAX_CONSUME_SECONDS`` for each of its events.
+    """A processor of batches, with the other methods of ``QueueProcessingWorker``. A batch has
+    ``MAX_CONSUME_SECONDS`` for each of its jobs.
 
     Attributes:
-        batch_size: A batch runs as soon as it has this many events, 100 by default.
-        sleep_delay: How long an incomplete batch waits for more events, 1 second by default.
+        batch_size: A batch runs as soon as it has this many jobs, 100 by default.
+        sleep_delay: How long an incomplete batch waits for more jobs, 1 second by default.
         retry_failed_batches: What follows an exception or the time limit. By default the batch does not run again, as
-            in Zulip, and all its events become dead letters. If True, it runs again in halves, as for a
+            in Zulip, and all its jobs become dead letters. If True, it runs again in halves, as for a
             ``BatchWorker``, which repeats what it had done.
     """
 
@@ -147,7 +148,7 @@ def assign_queue(
         is_test_queue: It has no effect, so ``process_queue --all`` serves such a queue too.
 
     Raises:
-        DeclarationError: The class is not a complete processor, or the queue has a handler already.
+        DeclarationError: The class is not a complete processor, or the queue is assigned already.
     """
 
     def decorate(processor_class: type[ConcreteQueueWorker]) -> type[ConcreteQueueWorker]:
@@ -172,7 +173,7 @@ def assign_queue(
 
 
 def queue_event_on_commit(queue_name: str, event: Mapping[str, Any]) -> None:
-    """Publishes an event as part of the open transaction, or at once if there is none.
+    """Enqueues a job as part of the open transaction, or at once if there is none.
 
     Args:
         queue_name: A declared queue.
@@ -184,7 +185,7 @@ def queue_event_on_commit(queue_name: str, event: Mapping[str, Any]) -> None:
 def queue_json_publish_rollback_unsafe(
     queue_name: str, event: Mapping[str, Any], processor: Callable[[Any], object] | None = None
 ) -> None:
-    """Publishes an event at once, even in a transaction that is rolled back later.
+    """Enqueues a job at once, even in a transaction that is rolled back later.
 
     Args:
         queue_name: A declared queue.
@@ -200,12 +201,12 @@ queue_json_publish = queue_json_publish_rollback_unsafe
 def retry_event(
     queue_name: str, event: dict[str, Any], failure_processor: Callable[[dict[str, Any]], object]
 ) -> None:
-    """Publishes an event again at once, up to three times.
+    """Enqueues a job again at once, up to three times.
 
     Args:
         queue_name: A declared queue.
         event: The payload. It is copied, and the copy's field ``failed_tries`` counts the calls.
-        failure_processor: Gets the event instead at the fourth call.
+        failure_processor: Gets the payload instead at the fourth call.
     """
     event = {**event, "failed_tries": event.get("failed_tries", 0) + 1}
     if event["failed_tries"] <= MAX_REQUEST_RETRIES:

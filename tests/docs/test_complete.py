@@ -59,8 +59,6 @@ def documented(function: Any, owner: object) -> set[str]:
     """Returns the names in a docstring's sections, and in those of the functions that it refers to for them."""
     text = inspect.getdoc(function) or ""
     names = set(re.findall(r"^    \**(\w+): ", text, re.MULTILINE))
-    for paragraph in re.findall(r"^A flow refuses .+(?:\n.+)*", text, re.MULTILINE):
-        names |= set(re.findall(r"``(\w+)``", paragraph))
     for like, does in re.findall(r"(?:like|those\sof)\s``([\w.]+)``|as\s``([\w.]+)``\sdoes", text):
         other = like or does
         if hasattr(owner, other):
@@ -129,6 +127,11 @@ def own_descriptions(function: Any) -> dict[str, str]:
 def test_each_option_of_jobs_has_its_own_text_in_their_words(function: Any, options: set[str]) -> None:
     assert set(own_descriptions(function)) == options
     assert not re.findall(r"(?i)\b(?:events?|consum\w+|publish(?:e[sd]|ing)?|executors?)\b", function.__doc__)
+
+
+def test_the_prose_uses_the_words_of_the_guides() -> None:
+    prose = re.sub(r"```.*?```|`[^`]*`|\]\(.*?\)|<!--.*?-->", "", TEXT, flags=re.DOTALL)
+    assert not re.findall(r"(?i)\b(?:consum\w+|executors?|bury|buried|(?<!signal\s)handlers?)\b", prose)
 
 
 def test_a_signature_shows_no_internals() -> None:

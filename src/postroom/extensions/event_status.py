@@ -92,7 +92,7 @@ def event_status(queue: QueueLike, event_id: str) -> JobStatus:
 
     Args:
         queue: A ``Queue``, its name, a job or a flow.
-        event_id: The id that ``enqueue`` or the publish has returned.
+        event_id: The id that ``enqueue`` or ``queue_json_publish`` has returned.
 
     Raises:
         UnknownQueue: No queue has this name.

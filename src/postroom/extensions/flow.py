@@ -86,67 +86,37 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     An async function gets an ``AsyncRun``. The function gets the methods of ``Job``. The arguments are stored as
     JSON: the argument itself if there is one, and otherwise an object of them.
 
-    The flow's parallel steps go through the queue ``NAME.steps``, and its notifications through ``NAME.signals``. The
-    options from ``concurrency`` to ``steady`` apply to its own queue and to that of its steps separately. Each option
-    that takes seconds also takes a ``timedelta``.
+    The flow's parallel steps go through the queue ``NAME.steps``, and its notifications through ``NAME.signals``.
+
+    Most options work like those of ``job``. ``max_attempts``, ``backoff``, ``retry_for``, ``retry_rules`` and
+    ``timeout`` apply to each step. ``concurrency``, ``processes``, ``max_concurrency``, ``thread_safe``,
+    ``dedicated``, ``prefetch``, ``recycle_memory``, ``burst`` and ``steady`` apply separately to the flow's queue and
+    to that of its parallel steps. A flow also takes ``group``, ``priority``, ``priorities``, ``missed``,
+    ``limit_by``, ``total_limit``, ``total_rate``, ``version``, ``upgrade``, ``max_bytes`` and ``keep_details``.
+
+    A flow refuses ``order_by`` and ``unique_by``, because it is enqueued again whenever it resumes. To start only one
+    flow for a key, give it a ``job_id``. Instead of ``once``, use ``Run.once``.
 
     Args:
         queue: A ``Queue`` or a name, by default that of the function. Flows do not share a queue.
         name: The name of the flow and of its queue, instead of ``queue``.
-        group: Says which workers run the flow, with its steps and notifications, as in ``postroom worker GROUP``.
-        priority: How important the flow and its steps are beside other jobs in a full worker, from -2 to 2.
-        max_attempts: A step fails permanently after this many failed attempts, including crashes.
-        backoff: The longest delay before a step's first retry, in seconds. It doubles with each retry until it
-            reaches an hour, and the actual delay is random below it. A list gives the delay before each retry, and
-            its last repeats.
-        retry_for: The seconds after a step's first failure at which its last retry is due. Without ``max_attempts``,
-            the number of attempts is then not limited.
-        retry_rules: Overrides these three options for certain exceptions and their subclasses, as in
-            ``{CardDeclined: RetryRule(max_attempts=1)}``.
-        max_crashes: A flow or a parallel step fails permanently after it has crashed this many processes.
-        timeout: The seconds that one attempt of a step may take, or None for no limit.
-        expires: The seconds after its delay at which a call that has not begun is discarded. A call's own ``expires``
-            replaces them. A flow that has begun does not expire.
+
+    Other Parameters:
+        max_crashes: A flow or a parallel step fails permanently after it has crashed this many processes. The default
+            is 3.
+        expires: After this many seconds, a flow that has not begun is discarded. One that has begun does not expire.
         keep_results: The seconds for which the result is kept. The default is 7 days.
         using: The alias of Django's database for ``Run.once``.
-        every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one flow,
-            however many workers run. Each parameter needs a default, unless the only one takes the ``Tick``. By
-            default, runs do not overlap.
-        missed: What is enqueued for the times when no worker ran: a flow for the ``"latest"``, one for ``"all"`` of
-            them (up to 1,000), or ``"none"``.
-        limit: How many flows may execute at the same time, on all workers together. A flow that waits does not count.
-        rate: How many flows may start or resume on all workers together, as in ``"100/m"`` (s, m, h, d).
-        limit_by: A key, such as the name of a parameter, to which ``limit`` and ``rate`` apply separately. The keys
-            take turns as with ``fair_by``. Parallel steps do not count towards the limits.
-        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by``.
-        total_rate: Like ``rate``, but it always counts the whole queue.
-        fair_by: A key, such as the customer. The keys take turns, with their flows and with their parallel steps.
-            A child flow, a ``Queue`` or a job with options needs its own key, and the worker warns if it has none.
-        priorities: The flows may have any ``priority``. A key or a limit allows that anyway.
-        concurrency: How many flows execute at once in each process, up to 1,000. Without it and ``processes``,
-            ``postroom worker`` chooses both by itself. If you give only one of the two, the other is 1.
-        processes: How many of a worker's processes execute these flows, up to 256. See ``concurrency``.
-        max_concurrency: The most flows that one worker executes at once, if it chooses the size. The default is 64.
-        thread_safe: False executes each flow alone in its process. It excludes ``concurrency`` above 1.
-        dedicated: The queue shares no process with others.
-        prefetch: How many flows a worker holds. By default it holds about one second of work.
-        recycle_events: A worker replaces a process that executes this flow after this many jobs, including those of
-            other queues. Each start or resumption of a flow counts as one, and so does each parallel step.
-        recycle_memory: A worker replaces such a process when it uses this many bytes of memory.
-        burst: The warning and critical thresholds of ``postroom check queues`` for a backlog that is under 5 minutes
-            old, in seconds of estimated drain time.
-        steady: The same thresholds for an older backlog.
-        version: The version of the arguments. A flow with a newer version waits for a worker with newer code.
-        upgrade: ``upgrade(data, version)`` converts the parsed JSON of an older version's arguments. It is required
-            if ``version`` is above 1.
-        max_bytes: ``enqueue`` refuses arguments whose JSON is larger. The default is 1 MiB, and the maximum 16 MiB.
+        every: A schedule, as for ``job``. Each parameter needs a default, unless the only one takes the ``Tick``.
+        limit: How many flows may run at the same time, on all workers together. Flows that wait and parallel steps do
+            not count.
+        rate: How many flows may start or resume, as in ``"100/m"``. Parallel steps do not count.
+        fair_by: A key, such as the customer. The keys take turns, with their flows and with their parallel steps. A
+            child flow, a ``Queue`` or a job with options needs its own key, and the worker warns if it has none.
+        recycle_events: A worker replaces a process after this many jobs. Each start or resumption of a flow counts as
+            one, and so does each parallel step.
         search_by: Up to 10 fields of the arguments' JSON by which finished flows can be found in the history. The
             only parameter of a flow is stored without its name, so search for its value alone.
-        keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
-            If this is left out, the setting ``keep_details`` decides. False opts out of that setting.
-        order_by: It is refused, because a flow is enqueued again whenever it resumes.
-        unique_by: It is refused too. To start only one flow for a key, give it a ``job_id``.
-        once: True is refused: use ``Run.once`` instead.
         batch_size: It is refused, because a flow runs no batches.
         batch_seconds: It is refused too.
 

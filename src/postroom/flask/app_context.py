@@ -12,11 +12,11 @@ from postroom.extend import Attempt, Extension, Handler, current
 
 def init_app(app: Flask) -> None:
     """Gives each job a new app context of ``app``, so that its teardown functions run after each job. Middleware,
-    functions of ``on_buried``, the start and the end of lifespans, and a handler's ``start`` and ``stop`` get one
+    functions of ``on_buried``, the start and the end of lifespans, and a ``Worker``'s ``start`` and ``stop`` get one
     too.
 
-    If it is called for several applications, as when each test calls the factory, handlers get the latest one. But if
-    an app context is active where they start, as in a test, they get new contexts of that application.
+    If it is called for several applications, as when each test calls the factory, jobs get the latest one. But if an
+    app context is active where they start, as in a test, they get new contexts of that application.
 
     Call it after ``db.init_app(app)`` of Flask-SQLAlchemy: it then binds Postroom to ``db``.
 

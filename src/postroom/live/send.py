@@ -49,8 +49,8 @@ def send_event(
 ) -> str:
     """Sends an event to every browser that listens to one of the audiences in ``to``, and returns the event's id.
 
-    It joins the open transaction. ``outbox``, ``using``, ``connection`` and the errors are those of
-    ``queue_json_publish``.
+    It joins the open transaction. ``outbox``, ``using`` and ``connection`` are those of ``Job.with_options``, and the
+    errors those of ``Job.enqueue``.
 
     Args:
         event: Any value that can be JSON, up to 64 KiB, such as a dict, a dataclass or a pydantic model.
@@ -75,7 +75,7 @@ async def asend_event(
     outbox: bool = True,
     connection: Any = None,
 ) -> str:
-    """Sends an event like ``send_event``, with the connections of ``aqueue_json_publish``."""
+    """Works like ``send_event``, from async code. It takes the connections of ``aenqueue``."""
     message = message_of(event, to, key, event_id)
     await asend_messages(EVENTS, [message], 0, outbox=outbox, connection=connection)
     return message.id
@@ -87,7 +87,7 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
     Each live server closes the user's connections when it reads the revocation from the broker. The pages fetch a new
     token, and reload if the user's rights have changed. In a transaction it takes effect after the commit.
 
-    ``outbox``, ``using`` and ``connection`` are those of ``queue_json_publish``.
+    ``outbox``, ``using`` and ``connection`` are those of ``Job.with_options``.
 
     Args:
         user: An id, or a model instance.

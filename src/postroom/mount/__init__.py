@@ -41,8 +41,8 @@ def mount_dashboard(
             request, in Flask it gets nothing, and in another WSGI application it gets the environment.
         visible_to: ``visible_to(user)`` says who sees the pages; by default a user with ``is_staff`` or
             ``is_superuser``.
-        payloads_visible_to: ``payloads_visible_to(user, queue)`` says who sees payloads and errors; by default a user
-            with ``is_superuser``.
+        payloads_visible_to: ``payloads_visible_to(user, queue)`` says who sees arguments and errors; by default a
+            user with ``is_superuser``.
         changed_by: ``changed_by(user, queue)`` says who can make changes; by default a user with ``is_superuser``.
         enqueued_by: ``enqueued_by(user, queue)`` says who can enqueue jobs and run finished ones again; by default a
             user with ``is_superuser`` who can also make changes.

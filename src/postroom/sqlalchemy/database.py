@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
     """Makes this the application's database. From then on an enqueue without ``connection=`` joins the session that
-    its request, task or handler has open, and ``configure(broker="database")`` means this database.
+    its request, task or job has open, and ``configure(broker="database")`` means this database.
 
     It connects to nothing, and a later call replaces the earlier one.
 

@@ -30,9 +30,9 @@ T = TypeVar("T")
 
 
 def current_session() -> Session:
-    """Returns the session of the running ``once=True`` handler, or of the function that ``run.once`` has called. Its
-    transaction also records the job, and is committed when the function returns. ``commit()`` and ``rollback()``
-    may be called earlier, and act on a savepoint.
+    """Returns the session of the running ``once=True`` job, or of the function that ``run.once`` has called. Its
+    transaction also records the job, and is committed when the function returns. ``commit()`` and ``rollback()`` may
+    be called earlier, and act on a savepoint.
 
     Raises:
         LookupError: No such function is running here, or it is async and needs ``current_async_session``.
@@ -46,7 +46,7 @@ def current_session() -> Session:
 
 
 def current_async_session() -> "AsyncSession":
-    """Does what ``current_session`` does, for an async handler or step."""
+    """Does what ``current_session`` does, for an async job or step."""
     session: AsyncSession | Session = _session("current_async_session")
     if isinstance(session, Session):
         raise LookupError("the function that runs once is not async: call current_session()")

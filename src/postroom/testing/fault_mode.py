@@ -41,14 +41,14 @@ class Faults(ContextDecorator):
 
     If a queue has ``order_by``, the order of each key is kept. Each job comes twice or late at most once, out of
     order at most three times, and crashes at most twice. Each step of a flow crashes at most once before its
-    checkpoint. Faults never bury a job or fail a step, and ``drain`` counts a job as ``done`` once.
+    checkpoint. Faults never make a job a dead letter, or fail a step, and ``drain`` counts a job as ``done`` once.
 
     Args:
-        twice: The job is delivered again after it was done; to a batch handler perhaps twice in one batch.
+        twice: The job is delivered again after it was done; to a ``BatchWorker`` perhaps twice in one batch.
         out_of_order: Later jobs of its queue come first.
         late: It comes up to 10 minutes later. The drain's clock jumps.
-        crash_after_effect: The executor dies after the function has returned. The job comes again: a single one
-            later, a batch in halves. A new instance of the handler runs it, and ``stop`` of the old one is not
+        crash_after_effect: The process dies after the function has returned. The job comes again: a single one later,
+            a batch in halves. A new instance of a ``Worker`` class runs it, and ``stop`` of the old one is not
             called. A step of a flow crashes with the same probability before its result is stored, and runs again
             unless it runs ``once``.
         seed: Repeats the faults of another run. Without it they are random, and a failing test shows the seed.

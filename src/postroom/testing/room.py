@@ -111,8 +111,8 @@ class PostroomFixture:
     @overload
     def published(self, queue: QueueLike) -> list[Any]: ...
     def published(self, queue: QueueLike) -> list[Any]:
-        """Returns the payloads that this test has enqueued in a queue, in order, decoded as a handler gets them.
-        Jobs that have run are included.
+        """Returns the arguments of each job that this test has enqueued in a queue, in order, as a worker would
+        decode them. Jobs that have run are included.
 
         In Django's TestCase, first does what the commit would do. Other jobs of a transaction count after its
         commit, or after that of their session.
@@ -165,14 +165,14 @@ class PostroomFixture:
         order. Only the steps of async flows have time limits.
 
         Args:
-            raises: Raises the first exception of a job, after the job was rescheduled or buried. With False,
-                exceptions are only counted. A retry of a Celery task is not raised.
+            raises: Raises the first exception of a job, after the job was rescheduled or has become a dead letter.
+                With False, exceptions are only counted. A retry of a Celery task is not raised.
             timeouts: With False, a flow's wait does not time out, so that the test can notify the flow afterwards.
 
         Returns:
-            The numbers of jobs that are ``done``, ``buried`` or ``dropped``, and of those that are ``left`` because
-            their queue has no handler or their key or flow is paused. ``failed`` and ``retried`` (by ``Retry``)
-            count attempts, so one job may count several times.
+            The numbers of jobs that are ``done``, ``buried`` (dead letters) or ``dropped``, and of those that are
+            ``left`` because no function runs their queue, or because their key or flow is paused. ``failed`` and
+            ``retried`` (by ``Retry``) count attempts, so one job may count several times.
 
         Raises:
             PostroomError: Jobs are left after 10,000 runs, or an event loop is running: use ``adrain`` there.

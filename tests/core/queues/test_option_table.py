@@ -29,7 +29,7 @@ def test_a_signature_has_the_options_and_defaults_of_the_table(api, function, ot
     assert parameters.keys() - other_parameters == set(option_names(api))
     for name in set(option_names(api)) - {"queue"}:
         assert parameters[name].default in (DEFAULTS[name], msgspec.UNSET)
-        assert f" {name}: " in function.__doc__
+        assert f" {name}: " in function.__doc__ or f"``{name}``" in function.__doc__
 
 
 def test_the_typed_options_of_job_are_those_of_the_table():

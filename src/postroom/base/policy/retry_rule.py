@@ -12,13 +12,13 @@ from .retry import Backoff
 
 
 class RetryRule(Struct, frozen=True):
-    """Overrides a queue's retries for one exception: ``retry_rules={TheError: RetryRule(max_attempts=1)}``.
+    """Overrides a job's retries for one exception: ``retry_rules={TheError: RetryRule(max_attempts=1)}``.
 
     Args:
-        max_attempts: Replaces that of the ``Queue``. With 1, the job is not retried.
-        backoff: Replaces that of the ``Queue``.
+        max_attempts: Replaces the job's ``max_attempts``. With 1, the job is not retried.
+        backoff: Replaces the job's ``backoff``.
         drop: The job is discarded and logged, as after ``Drop``. It cannot be combined with the other options.
-        retry_for: Replaces that of the ``Queue``. Without ``max_attempts`` in the same rule, the number of attempts
+        retry_for: Replaces the job's ``retry_for``. Without ``max_attempts`` in the same rule, the number of attempts
             is not limited.
     """
 

@@ -42,7 +42,7 @@ _HOUR_INDEX: Final = 2  # in an expression of six fields
 
 
 class Tick(Struct, frozen=True):
-    """The payload that a schedule gives to a handler of ``assign_queue``.
+    """The payload that a schedule gives to a function of ``assign_queue``.
 
     Attributes:
         due: The time for which it was scheduled, in UTC.

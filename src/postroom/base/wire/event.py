@@ -14,12 +14,12 @@ from .response import ResponseStruct
 
 
 class Progress(ResponseStruct, frozen=True):
-    """What a handler has reported with ``Event.progress``. A number is None if it was not reported.
+    """What a job has reported with ``RunningJob.progress``. A number is None if it was not reported.
 
     Attributes:
         done: How much of the work is done.
         total: How much work there is.
-        text: What the handler is doing.
+        text: What the job is doing.
         failed: For a flow that waits for parallel steps, how many of those that are ``done`` have failed for good.
     """
 
@@ -37,14 +37,15 @@ class Progress(ResponseStruct, frozen=True):
 
 
 class Event(Struct, frozen=True):
-    """An event's metadata.
+    """The job that is running. Its ``age`` and ``progress`` work like those of ``RunningJob``. In a batch, each job
+    has its own progress, and the first one's is shown for the batch.
 
     Attributes:
-        id: The id that the publish has returned.
+        id: The job's id.
         queue: The name of its queue.
         attempt: The number of this attempt, 1 at first.
         headers: The application's own headers, without Postroom's.
-        published: When it was published, in seconds since the epoch.
+        published: When it was enqueued, in seconds since the epoch.
         first_failed: When it first failed, in seconds since the epoch, or None.
     """
 
@@ -57,23 +58,23 @@ class Event(Struct, frozen=True):
 
     @property
     def age(self) -> float:
-        """The seconds since the event was published."""
+        """The seconds since the job was enqueued."""
         return time_of_day.now() - self.published
 
     def progress(
         self, done: SupportsFloat | None = None, total: SupportsFloat | None = None, text: object = ""
     ) -> None:
-        """Reports the event's progress to ``postroom running``, the dashboard and ``event_status``, as in
+        """Reports the job's progress to ``postroom running``, the dashboard and ``event_status``, as in
         ``progress(3, 10, "page 3")``.
 
-        It is cheap, so call it as often as you like: the consumer gets the latest report up to 20 times a second.
-        In a direct call, and in a process that the job has forked, it does nothing. In a batch, each of
-        ``current_events`` has its own progress, and the first one's is shown for the batch.
+        It is cheap, so call it as often as you like: the worker gets the latest report up to 20 times a second. In a
+        direct call, and in a process that the job has forked, it does nothing. In a batch, each of ``current_events``
+        has its own progress, and the first one's is shown for the batch.
 
         Args:
             done: How much of the work is done.
             total: How much work there is.
-            text: What the handler is doing. It is cut after 100 characters.
+            text: What the job is doing. It is cut after 100 characters.
         """
         report = Progress(
             done=None if done is None else float(done),
@@ -84,10 +85,11 @@ class Event(Struct, frozen=True):
             listener(self.queue, self.id, report)
 
     def done(self) -> None:
-        """Says that this event of a batch is done, so that it does not run again if the batch raises, exceeds its
-        time limit or kills its executor. Any thread may call it, once the event's effect cannot be rolled back.
+        """Says that this job of a batch is done, so that it does not run again if the batch raises, exceeds its time
+        limit or kills its process. Any thread may call it, once the job's effect cannot be rolled back.
 
-        It does nothing outside a batch, and with ``once=True``, whose transaction commits all events or none."""
+        It does nothing outside a batch, and with ``once=True``, whose transaction commits all jobs or none.
+        """
         for listener in _done_listeners.copy():
             listener(self)
 

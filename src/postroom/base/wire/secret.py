@@ -33,7 +33,7 @@ _reads: Final[ContextVar[list[Any] | None]] = ContextVar("secret_reads", default
 
 class Secret:
     """A text that is stored encrypted and shown masked, such as a password or a token. It needs the setting
-    ``encryption_keys``. pydantic's ``SecretStr``, ``SecretBytes`` and ``Secret`` are treated in the same way.
+    ``encryption_keys``. pydantic's ``SecretStr``, ``SecretBytes`` and ``Secret[T]`` are treated in the same way.
 
     Annotate a parameter, a field or a result with it. ``enqueue`` then accepts a ``Secret`` or a plain text.
 

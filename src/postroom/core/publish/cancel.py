@@ -28,33 +28,17 @@ from .publish import in_thread, refuse_async
 
 
 def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
-    """Cancels an event that is delayed or waits for a worker.
-
-    For a handler with ``once=True``, a call without ``running`` or ``connection`` records the cancellation, so that
-    no event that was published with this id runs. It waits for a running event to end, and returns True or False,
-    also in a Django transaction. In an open SQLAlchemy session it returns None. On a shared queue, pass the job as
-    ``queue``.
+    """Cancels a job as ``Job.cancel`` does, given its queue. If jobs share the queue, pass the job as ``queue``.
 
     Args:
         queue: A ``Queue``, its name, a job or a flow.
-        event_id: The id that the publish has returned.
-        running: Also cancels a running event: ``JobCancelled`` is raised in its handler, and it is not retried.
-        connection: The transaction to join, as for ``queue_json_publish``.
+        event_id: The job's id.
+        running: Also cancels a running job.
+        connection: The transaction to join, as for ``Job.with_options``.
 
     Returns:
-        True if the event is cancelled, False if it has run, keeps running or does not exist, and None if the outcome
-        is unknown.
-
-    Raises:
-        BrokerError: The broker is unavailable.
-        OutboxError: The database has no outbox.
-        PostroomError: The database is locked for too long.
-
-    The outcome is unknown on RabbitMQ for an event that waits in its queue, and in a transaction, where the
-    cancellation takes effect at the commit. The event will then not run if it is still waiting.
-
-    It also returns None if the consumer that holds the event does not answer within 2 seconds. That event may be
-    cancelled later, or may run.
+        True if the job is cancelled, False if it has run, keeps running or does not exist, and None if the outcome is
+        not known yet.
     """
     refuse_async("cancel_event", "acancel_event", connection)
     route = registry.find_route(queue)
@@ -73,7 +57,7 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
 async def acancel_event(
     queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None
 ) -> bool | None:
-    """Cancels like ``cancel_event``, with the connections of ``aqueue_json_publish``."""
+    """Works like ``cancel_event``, from async code. It takes the connections of ``aenqueue``."""
     return await in_thread(
         lambda joined: cancel_event(queue, event_id, running=running, connection=joined), connection
     )

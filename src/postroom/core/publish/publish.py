@@ -47,12 +47,10 @@ def queue_json_publish(
     using: str | None = None,
     connection: Any = None,
 ) -> str:
-    """Publishes one event and returns its id. Outside a transaction, it returns once the broker has the event on
-    disk.
+    """Enqueues one job with this payload, and returns its id. Outside a transaction, it returns once the broker has
+    the job on disk. Inside one, the job runs only if you commit.
 
-    Inside Django's ``transaction.atomic()``, or with a connection, the event is written to the outbox table as part
-    of the transaction. It is published after the commit, and never if the transaction or its savepoint is rolled
-    back. If the broker is the same PostgreSQL database, the transaction writes it directly into its queue.
+    The keyword arguments are those of ``Job.with_options``.
 
     You can call it from any thread, after a fork, in a signal handler, and under gevent (there, set signal handlers
     with ``gevent.signal_handler``). Workers need real threads: ``postroom worker`` refuses an application that calls
@@ -63,34 +61,14 @@ def queue_json_publish(
         payload: An object of the queue's type, or, if the queue is given by name, a mapping of its fields. Its type
             is checked at run time, and with a ``Queue`` also by mypy and pyright.
         processor: Accepted for Zulip's callers, and never called. Zulip calls it only when it has no broker.
-        delay: Seconds or a ``timedelta`` until the event is due, up to a year. Not for a queue with ``order_by``.
-        at: The time at which the event is due, with a time zone, instead of a delay.
-        expires: Seconds or a ``timedelta`` after which the event is discarded instead of started or retried. A flow
-            that has begun does not expire.
-        urgent: The event overtakes the queue's waiting events that are not urgent. Not for a queue with ``order_by``.
-        priority: -2 to 2. Higher ones start first, but each fifth start goes to lower ones. The default is 0, and
-            ``urgent`` is 1. The others need a queue with a key, a limit or ``priorities=True``.
-        timeout: Seconds or a ``timedelta`` that replace the handler's time limit for this event.
-        hard_timeout: The run time after which the handler's process is killed, within a second unless Celery's tasks
-            run there too. If ``timeout`` is not given, it is the same.
-        event_id: 1 to 128 printable characters, by default a new ULID. Pass your own to publish the same event again
-            after PublishUnknown. If jobs share the queue, ``@`` and the job's name are appended. They count towards
-            the length. The id is an idempotency key for ``once=True`` handlers and flows; others run duplicates
-            too.
-        name: The kind of event, if the queue has several. Log lines, commands, dead letters, alerts, the dashboard
-            and metrics show it. Use a few fixed names of up to 200 characters, without ids or personal data.
-        headers: Metadata that travels with the event.
-        outbox: False publishes at once, even in a transaction.
-        using: In Django, the only database whose transaction to join. By default, it joins all that are open.
-        connection: Outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose transaction to
-            join. After ``postroom.sqlalchemy.bind``, the default is the session that is open here.
+        event_id: Your own id for the job, which ``with_options`` calls ``job_id``.
 
     Raises:
         WrongPayload: The payload has the wrong type, or is too large. Nothing was sent.
         UnknownQueue: No queue has this name. Nothing was sent.
-        NotPublished: The event is certainly not in the queue. Raised after about ``publish_timeout`` at most.
-        PublishUnknown: The event may be in the queue. Raised within the same time.
-        OutboxError: The database has no outbox, or refuses to store the event.
+        NotPublished: The job was not stored. Raised after about ``publish_timeout`` at most.
+        PublishUnknown: The job may have been stored. Raised within the same time.
+        OutboxError: The database has no outbox, or refuses to store the job.
         PostroomError: An option is invalid, or the call would block a running event loop and has no ``connection``.
     """
     if processor is not None and not callable(processor):
@@ -135,12 +113,7 @@ async def aqueue_json_publish(
     outbox: bool = True,
     connection: Any = None,
 ) -> str:
-    """Publishes like ``queue_json_publish``, without blocking the event loop.
-
-    ``connection`` may also be SQLAlchemy's AsyncSession, async_scoped_session or AsyncConnection, or a connection of
-    asyncpg or of async psycopg. In Django it joins the transaction that the ORM's ``acreate`` would join, such as
-    that of a caller of ``async_to_sync``.
-    """
+    """Works like ``queue_json_publish``, from async code. It takes the connections of ``aenqueue``."""
     route = registry.find_route(queue)
     options = PublishOptions(
         delay=delay,
@@ -178,14 +151,14 @@ def queue_json_publish_many(
     using: str | None = None,
     connection: Any = None,
 ) -> list[str]:
-    """Publishes many events like ``queue_json_publish``, in order and in windows of 1,000, and returns their ids.
+    """Enqueues many jobs like ``queue_json_publish``, in order and in windows of 1,000, and returns their ids.
 
     Args:
         payloads: The payloads. All are validated before the first is sent.
 
     Raises:
         PublishError: A window has failed, and no further one is sent. The error's ``unpublished`` has the ids of the
-            events that are not, or may not be, in the queue. ``publish_timeout`` applies to each window.
+            jobs that are not, or may not be, in the queue. ``publish_timeout`` applies to each window.
     """
     refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
     route = registry.find_route(queue)
@@ -225,7 +198,7 @@ async def aqueue_json_publish_many(
     outbox: bool = True,
     connection: Any = None,
 ) -> list[str]:
-    """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
+    """Works like ``queue_json_publish_many``, from async code. It takes the connections of ``aenqueue``."""
     route = registry.find_route(queue)
     options = PublishOptions(
         delay=delay,

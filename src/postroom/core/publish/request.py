@@ -34,9 +34,9 @@ def queue_json_request(
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
-    """Publishes one event and returns what its handler's ``consume`` returned, as plain JSON values.
+    """Enqueues one job and returns its result, as plain JSON values.
 
-    The event is published at once, even in a transaction. The other parameters and errors are those of
+    The job is enqueued at once, even in a transaction. The other parameters and errors are those of
     ``queue_json_publish``.
 
     Args:
@@ -44,7 +44,7 @@ def queue_json_request(
             then never runs.
 
     Raises:
-        RequestFailed: The handler raised an exception. The request is not retried.
+        RequestFailed: The job raised an exception. The request is not retried.
         NoReply: No reply arrived in time, or the reply was lost. The request may still have run.
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
@@ -87,7 +87,7 @@ async def aqueue_json_request(
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
-    """Sends a request like ``queue_json_request``, but occupies no thread while it waits. Cancel it to stop
+    """Works like ``queue_json_request``, from async code. It occupies no thread while it waits. Cancel it to stop
     waiting."""
     import asyncio
     from concurrent.futures import Future

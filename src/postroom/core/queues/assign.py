@@ -155,69 +155,40 @@ def _signature_defaults(decorator: Callable[[str], HandlerDecorator]) -> dict[st
 
 
 class AssignHandler(HandlerDecorator, frozen=True):
-    """Assigns the decorated handler to a queue. Each queue has one handler.
+    """Makes the decorated function or class run the jobs of a queue. A queue can be assigned only once.
 
-    The handler is a ``Worker`` or ``BatchWorker`` subclass, or a function of one event. Each may be async.
+    Decorate a function that takes one payload, or a subclass of ``Worker`` or ``BatchWorker``. Each may be async.
 
-    Each option that takes seconds also takes a ``timedelta``.
+    These options work like those of ``job``: ``timeout``, ``retry_rules``, ``group``, ``priority``, ``missed``,
+    ``using``, ``thread_safe``, ``dedicated``, ``prefetch``, ``recycle_events``, ``recycle_memory``, ``keep_results``,
+    ``burst`` and ``steady``. ``event_status`` returns a result that is kept.
 
-    A handler class may set options as in Zulip: ``MAX_CONSUME_SECONDS``, ``PREFETCH``, ``batch_size`` and
-    ``sleep_delay``. The options given here win.
+    A class may set options as in Zulip: ``MAX_CONSUME_SECONDS``, ``PREFETCH``, ``batch_size`` and ``sleep_delay``.
+    The options given here win.
 
     Args:
-        queue: A ``Queue`` or a name. If no queue has that name yet, this declares one, and reads the payload type
-            from the handler's annotation.
-        timeout: The seconds that one attempt may take, 300 by default, or None for no limit.
-            Then ``TimeLimitReached`` is raised in
-            the handler. If it does not end, its process is killed, by default 8 seconds later.
-        concurrency: How many events one executor runs at once, on threads or, for async handlers, as tasks. It is 1
-            by default, and at most 1,000. A batch handler cannot raise it.
-        processes: How many executors run the handler: 1 by default, and at most 256. In the shared pool of
-            ``worker --processes``, its product with ``concurrency`` is an upper bound.
-        max_concurrency: Lets ``postroom worker`` choose the ``concurrency``, up to this number, as it does for a job.
-            The events stay in one executor, so they can share a pool of connections. They also overlap if they
-            write to SQLite, until one finds it locked.
-        group: A name by which ``postroom worker`` and other commands select this queue together with others.
-        priority: -2 to 2. A full worker prefers the queues with a higher priority, and starves none.
-        dedicated: The queue gets its own executor, and its own program in the files of ``postroom deploy``.
-        thread_safe: False runs each event alone in its process, and a plain function on the main thread. Use it for
-            ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
-        prefetch: How many events a consumer holds. The default is about one second of work, and at least as many
-            events as can run at once. That default stops at 500, or at four times the concurrency if that is more.
-        batch_size: A batch runs as soon as it has this many events, at most 10,000.
-        batch_seconds: How long an incomplete batch waits for more events, at most 3,600 seconds.
-        recycle_events: The executor is replaced after this many events, including those of other queues. No process
-            runs more events of this queue, except to complete a batch.
-        recycle_memory: The executor is replaced when it uses this many bytes of memory.
-        once: Deduplicates events by their id, in a database of Django or SQLAlchemy, so that the handler's writes to
-            that database take effect exactly once.
-        using: The alias of Django's database for ``once``, if it is not the default one.
-        keep_results: Seconds for which ``event_status`` knows the handler's result, which must be JSON, or why the
-            event was buried. Results are stored in the broker, or with RabbitMQ in the application's database.
-        burst: The warning and critical thresholds of ``postroom check queues``, in seconds of estimated drain time,
-            for a backlog that is under 5 minutes old.
-        steady: The same thresholds for an older backlog.
-        every: A schedule, whose events have a ``Tick`` as their payload: ``"5m"`` (s, m, h, d), seconds, a timedelta,
-            or the result of ``cron``. Each time has one event, however many consumers run. After a crash it may be
-            published twice, with the same id.
-        missed: What is published for the times when no consumer ran: an event for the ``"latest"``, one for ``"all"``
-            of them (up to 1,000), or ``"none"``.
-        retry_rules: Overrides the queue's options for retries for certain exceptions and their
-            subclasses. ``{InvalidAddress: RetryRule(max_attempts=1)}`` buries the event at once.
-        enabled: False declares the queue without this handler.
+        queue: A ``Queue`` or a name. If no queue has that name yet, this declares one, and reads the payload's type
+            from the function's annotation.
+        enabled: False only declares the queue.
         is_test_queue: Zulip's option. True is refused: use ``enabled`` instead.
 
-    Raises:
-        DeclarationError: The handler or an option is invalid, or the queue has a handler already.
+    Other Parameters:
+        concurrency: How many jobs run at once in each process, on threads or as async tasks. It is 1 by default, and
+            at most 1,000. A ``BatchWorker`` cannot raise it.
+        processes: How many of a worker's processes run these jobs: 1 by default, and at most 256. In the shared pool
+            of ``worker --processes``, its product with ``concurrency`` is an upper bound.
+        max_concurrency: Lets ``postroom worker`` choose the ``concurrency``, up to this number. The jobs stay in one
+            process, so they can share a pool of connections. They also overlap if they write to SQLite, until one
+            finds it locked.
+        batch_size: A batch runs as soon as it has this many jobs. The default is 100, and the maximum 10,000.
+        batch_seconds: How long an incomplete batch waits for more jobs. The default is 1 second, and the maximum an
+            hour.
+        every: A schedule, as for ``job``. The payload of each job is a ``Tick``.
+        once: Makes the job's writes to the database take effect exactly once, as for ``job``. The queue then refuses
+            ``queue_json_request``.
 
-    With ``once``, ``consume`` runs in a transaction that first records the event's id, and an event with a known id
-    is acknowledged without running. So its writes to *that database*, and its publishes, take effect exactly once,
-    however often the event is delivered. An exception rolls the record back too, so retries, halves of a batch and
-    requeued dead letters do run. This does not cover emails, files, other databases or calls to other services;
-    callbacks after the commit, which run at most once; an event that is published under two ids; or an id that
-    returns after more than 7 days. On SQLite the transaction locks the database while ``consume`` runs, and web
-    requests that write can time out, so do slow work in another handler. An async handler can use ``once`` with
-    SQLAlchemy, but not with Django, which has no async transactions. Requests are refused.
+    Raises:
+        DeclarationError: The function, the class or an option is invalid, or the queue is assigned already.
     """
 
     api = Api.ASSIGN_QUEUE

@@ -27,12 +27,12 @@ class DeadLetter(Letter, frozen=True):
         id: The job's id.
         name: The name with which it was enqueued, or empty.
         step: The step of a flow that has failed, or empty.
-        body: The payload as it was enqueued.
+        body: The arguments, as they were stored.
         headers: The application's own headers.
         reason: Why it is a dead letter, as a sentence.
-        traceback: Empty unless the handler raised an exception.
+        traceback: Empty unless the job raised an exception.
         attempts: How many attempts failed.
-        crashes: How many attempts ended the handler's process.
+        crashes: How many attempts ended the job's process.
         host: Where it became a dead letter.
         published: When it was enqueued.
         first_failed: When it first failed.
@@ -46,7 +46,7 @@ class DeadLetter(Letter, frozen=True):
 
     @property
     def payload(self) -> Any:
-        """The payload as JSON data: a dict, a list, a string and so on. If it is not JSON, the bytes."""
+        """The arguments as JSON data: a dict, a list, a string and so on. If they are not JSON, this is the bytes."""
         try:
             return parse(self.body)
         except BadBody:

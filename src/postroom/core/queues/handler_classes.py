@@ -30,31 +30,32 @@ class _HandlerClass(ABC, Generic[P]):
             vars(self)["worker_num"] = number
 
     def start(self) -> Awaitable[None] | None:
-        """Opens resources that all events use, such as a connection. Runs once, before the first event, on a thread
-        that consumes."""
+        """Opens resources that all jobs use, such as a connection. Runs once, before the first job, on a thread that
+        runs jobs."""
         return None
 
     def stop(self) -> Awaitable[None] | None:
-        """Closes the handler's resources. Called when the executor stops normally, but not when it is killed."""
+        """Closes what ``start`` has opened. Called when the process stops normally, but not when it is killed."""
         return None
 
 
 class Worker(_HandlerClass[P]):
-    """Consumes one event at a time. Subclass ``Worker[Invite]``, where ``Invite`` is the payload's type, and write
+    """Runs one job at a time. Subclass ``Worker[Invite]``, where ``Invite`` is the payload's type, and write
     ``consume``.
 
-    Each executor creates one instance. With ``concurrency``, several threads call ``consume`` at once, so give each
+    Each process creates one instance. With ``concurrency``, several threads call ``consume`` at once, so give each
     thread its own connection. If ``consume`` is async, ``start`` and ``stop`` may be too, and all three run on the
     event loop.
 
     Attributes:
-        queue_name: The name of the handler's queue.
+        queue_name: The name of its queue.
     """
 
     @abstractmethod
     def consume(self, event: P) -> object:
-        """Handles one event. Returning acknowledges it. An exception is a failed attempt, except ``Retry``, ``Bury``
-        and ``Drop``, which decide what happens next. For a request, the result or the exception is the reply.
+        """Runs one job, which has succeeded when this returns. An exception is a failed attempt, except ``Retry``,
+        ``Bury`` and ``Drop``, which decide what happens next. For a request, the result or the exception is the
+        reply.
 
         Args:
             event: The payload.
@@ -62,13 +63,13 @@ class Worker(_HandlerClass[P]):
 
 
 class BatchWorker(_HandlerClass[P]):
-    """Consumes many events at once. It has the ``start``, ``stop`` and ``queue_name`` of a ``Worker``."""
+    """Runs many jobs at once. It has the ``start``, ``stop`` and ``queue_name`` of a ``Worker``."""
 
     @abstractmethod
     def consume_batch(self, events: list[P]) -> Awaitable[None] | None:
-        """Handles a batch of events. Returning acknowledges all of them. After an exception the batch is split in
-        half and run again, until the failing events are isolated. So use a transaction, make this idempotent, or
-        call ``Event.done`` for each of ``current_events`` that must not run again.
+        """Runs a batch of jobs, which have all succeeded when this returns. After an exception the batch is split in
+        half and run again, until the failing jobs are isolated. So use a transaction, make this idempotent, or call
+        ``Event.done`` for each of ``current_events`` that must not run again.
 
         Args:
             events: The payloads.

@@ -106,7 +106,7 @@ def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT
     Args:
         source: A plain or async generator function without arguments that yields once, a function that returns an
             async context manager, or an ASGI application, whose own lifespan is then used. An async one runs on the
-            event loop of the async handlers, and a plain one on the main thread.
+            event loop of the async jobs, and a plain one on the main thread.
         timeout: If the start takes longer than this, or raises, the process takes no jobs and is started
             again.
 

@@ -32,13 +32,13 @@ F = TypeVar("F", bound=AroundConsume | AsyncAroundConsume)
 
 
 def around_consume(function: F) -> F:
-    """Registers middleware that runs around each attempt of a handler in this process, or once around a batch.
+    """Registers middleware that runs around each attempt of a job in this process, or once around a batch.
 
-    What the handler raises, including signals such as ``Retry``, is raised at the ``yield``. The middleware that is
+    What the job raises, including signals such as ``Retry``, is raised at the ``yield``. The middleware that is
     registered first is the outermost.
 
-    An async generator runs on the event loop of the async handlers, also around a handler that is not async, which
-    then sees the context variables that it has set.
+    An async generator runs on the event loop of the async jobs, also around a job that is not async, which then sees
+    the context variables that it has set.
 
     Args:
         function: A generator function that takes the queue's name and a tuple of ``Event``, and yields once.

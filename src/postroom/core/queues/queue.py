@@ -290,51 +290,25 @@ def _show_options(constructor: F) -> F:
 class Queue(Route[P]):
     """A queue for payloads of one type. Creating it registers it, and opens no connection.
 
-    Give a key as the name of a field of the payload, a tuple of such names, or a function of the payload. Its value
-    is a text, a whole number, a bool, a UUID, an enum, a date or time, a ``Decimal``, a secret or a tuple of these.
+    These options work like those of ``job``: ``max_attempts``, ``backoff``, ``retry_for``, ``max_crashes``,
+    ``expires``, ``limit``, ``rate``, ``limit_by``, ``total_limit``, ``total_rate``, ``fair_by``, ``priorities``,
+    ``order_by``, ``unique_by``, ``keep``, ``debounce``, ``debounce_max``, ``version``, ``upgrade`` and
+    ``keep_details``. Give a key as the name of a field of the payload, a tuple of such names, or a function of the
+    payload.
+
+    A queue has the methods ``set_limits`` and ``aset_limits``: see ``Job.set_limits``.
 
     Args:
         name: Up to 100 ASCII letters, digits, ``_``, ``.`` and ``-``. It must not begin with ``.`` or ``-``, or end
             in ``.dead`` or ``.stream``.
-        payload: A dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON type. The default is the
-            type in the handler's annotation, or else any JSON.
-        max_attempts: An event becomes a dead letter after this many failed attempts, including crashes.
-        backoff: The longest delay before the first retry, as seconds or a ``timedelta``. It doubles with each retry,
-            until it reaches an hour. The actual delay is random, between 0 and this maximum. A list gives the delay
-            before each retry instead, up to a year. The last one repeats, and jitter shortens each by up to a tenth.
-        retry_for: The seconds after an event's first failure at which its last retry is due. If that fails, the event
-            becomes a dead letter. Without ``max_attempts``, the number of attempts is then not limited.
-        max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the time limit
-            counts only towards ``max_attempts``. An event that kills whole workers kills up to three more than this,
-            and other events may wait while Postroom finds it.
-        expires: The seconds after which an event is discarded instead of started or retried. They begin after its
-            delay and ``debounce_max``. An ``expires`` of the publish replaces them.
-        max_bytes: A larger payload is refused by a publish, and buried if another program has published it. The
+        payload: The type of the value that each job carries: a dataclass, TypedDict, ``msgspec.Struct``, pydantic
+            model or any other JSON type. The default is the annotation of the queue's function, or else any JSON.
+
+    Other Parameters:
+        max_bytes: A larger payload is refused. If another program has enqueued it, it becomes a dead letter. The
             default is 1 MiB, and the maximum 16 MiB.
-        version: The version of the payload. An event without a version has version 1, and one with a newer version
-            waits for newer code.
-        upgrade: ``upgrade(data, version)`` converts the parsed JSON of an event with an older version before it is
-            decoded. It is required if ``version`` is above 1.
-        order_by: A key. Events with the same key run one at a time, in the order of their publishing. The later ones
-            wait while a failed event is retried. It cannot be combined with ``unique_by``.
-        limit: How many events may run at the same time, on all machines together.
-        rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s, m, h, d).
-        limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
-        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by``.
-        total_rate: Like ``rate``, but it always counts the whole queue.
-        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. Beside
-            ``limit_by``, it must be the same key.
-        unique_by: A key. Of the waiting events with the same key, only one runs. Events of different tenants are
-            never merged.
-        keep: Which event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a
-            new event is skipped while another waits, runs or awaits a retry.
-        debounce: With ``unique_by``, the seconds without a new event of its key after which an event runs.
-        debounce_max: The most seconds for which new events can postpone that. The default is 10 times ``debounce``.
-        priorities: The events may have any ``priority``. A queue with a key or a limit allows that anyway.
-        search_by: Up to 10 fields of the payload's JSON by which finished events can be found in the history, as in
-            ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
-        keep_details: The history also keeps the payload, the log lines and the traceback of each attempt.
-            If this is left out, the setting ``keep_details`` decides. False opts out of that setting.
+        search_by: Up to 10 fields of the payload's JSON by which finished jobs can be found in the history. ``"."``
+            is the whole payload, if that is a text or a number.
 
     Raises:
         DeclarationError: The name or an option is invalid, or the queue is declared twice.

@@ -134,13 +134,13 @@ def current_attempt() -> Attempt:
 
 
 def current_event() -> Event:
-    """Returns the ``Event`` that this thread or task is consuming. Each event begins with a fresh context
+    """Returns an ``Event`` for the job that this thread or task is running. Each job begins with a fresh context
     (``ContextVar``).
 
-    A job that is called directly, as in a unit test, gets an event that is in no queue. Its progress goes nowhere.
+    A job that is called directly, as in a unit test, gets one that is in no queue. Its progress goes nowhere.
 
     Raises:
-        LookupError: No event is running here, or a batch of several is, which ``current_events`` returns.
+        LookupError: No job is running here, or a batch of several is, which ``current_events`` returns.
     """
     attempt = running.get()
     if attempt is None:
@@ -160,6 +160,6 @@ def _event_of_direct_call() -> Event:
 
 
 def current_events() -> tuple[Event, ...]:
-    """Returns the events that are being consumed here, in the order of the batch. Empty outside ``consume``."""
+    """Returns an ``Event`` for each job that is running here, in the order of the batch, or none outside a job."""
     attempt = running.get()
     return () if attempt is None else attempt.events

@@ -291,15 +291,16 @@ def configure(
     encryption_keys: str | Sequence[str] | None = None,
     base_dir: str | os.PathLike[str] | None = None,
 ) -> None:
-    """Sets the settings of an application that is not Django's. Call it once, where the application is imported: a
-    second call replaces all settings of the first, and raises ``SettingsError`` if it omits one, except in a test.
+    """Sets the settings of an application that does not use Django. Call it once, where the application is imported:
+    a second call replaces all settings of the first, and raises ``SettingsError`` if it omits one, except in a test.
+
+    ``broker`` may be the application's own URL for PostgreSQL, also as ``engine.url`` or pydantic's ``PostgresDsn``.
 
     Args:
-        broker: A URL, ``sqlite:///postroom.db`` by default. It may be the application's own URL for PostgreSQL, also
-            as ``engine.url`` or pydantic's ``PostgresDsn``.
+        broker: A URL, ``sqlite:///postroom.db`` by default.
         secrets: An INI file whose section ``[secrets]`` has ``rabbitmq_password`` or ``postgresql_password``, or a
             file that is the password in one line.
-        app: The module that declares queues and handlers, for commands.
+        app: The module that commands import to find your jobs.
         publish_timeout: The seconds that an enqueue waits for the broker, 5 by default.
         management: The URL of RabbitMQ's management API, which tells commands more than AMQP does.
         outbox: The function that connects to the database of the outbox, ``"shop.database:connect"``, for
@@ -320,8 +321,9 @@ def configure(
             is not to be in the broker.
         history_days: How far the history reaches back, in days or as a ``timedelta``, 7 days by default.
         history_size: The history's size limit, ``"1GB"`` by default.
-        keep_details: What the history keeps of each job that does not say so itself: ``"nothing"`` (the default), its
-            ``"ids"``, also the arguments and logs of ``"failures"``, or those of ``"all"`` attempts.
+        keep_details: By default, or with ``"nothing"``, the history stores no arguments. With ``"ids"``, it stores
+            integers, UUIDs and keys. ``"failures"`` adds all arguments and the log of each failed attempt. ``"all"``
+            does so for every attempt. A job's own ``keep_details`` overrides this.
         encryption_keys: The Fernet keys for the secrets in arguments and results. The first one encrypts.
         base_dir: Where relative paths start, by default the folder of the module that calls this.
     """

@@ -141,7 +141,7 @@ class Run(_Operations):
         """Calls the function, and checkpoints and returns its result, which must be JSON of the annotated type.
 
         A job with options runs in its own queue, with those options, and so does another flow. This flow is suspended
-        meanwhile. Given a ``Queue`` and a payload, it publishes the payload there, and returns the handler's result.
+        meanwhile. Given a ``Queue`` and a payload, it enqueues a job there, and returns that job's result.
 
         Args:
             function: A function, a job, a flow or a ``Queue``.
@@ -212,8 +212,7 @@ class Run(_Operations):
         results in the order of the items.
 
         Args:
-            function: A function, a job or a flow that takes one item, or a ``Queue`` to which the items are
-                published.
+            function: A function, a job or a flow that takes one item, or a ``Queue`` in which each item is enqueued.
             items: The items.
             once: Each call runs as in ``Run.once``.
             return_exceptions: The list has a ``StepFailed`` in place of each missing result, and none is raised.
@@ -260,7 +259,7 @@ class Run(_Operations):
                 skipped once a later value fits.
 
         Raises:
-            TimeoutError: The timeout is over. A notification that was published before then wins.
+            TimeoutError: The timeout is over. A notification that was sent before then wins.
         """
         with self._execution:
             return self._execution.wait((name,), timeout, type)[1]

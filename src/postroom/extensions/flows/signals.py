@@ -66,8 +66,8 @@ def notify_flow(
     """Notifies a flow, so that its ``Run.wait_for(name)`` returns ``value``. The notification may arrive before the
     flow waits. If the flow has ended, it is ignored.
 
-    It joins the open transaction. ``outbox``, ``using``, ``connection`` and the errors are those of
-    ``queue_json_publish``.
+    It joins the open transaction. ``outbox``, ``using`` and ``connection`` are those of ``Job.with_options``, and the
+    errors those of ``Job.enqueue``.
 
     Args:
         queue: The flow, its ``Queue``, or the queue's name.
@@ -96,7 +96,7 @@ async def anotify_flow(
     outbox: bool = True,
     connection: Any = None,
 ) -> None:
-    """Notifies a flow like ``notify_flow``, with the connections of ``aqueue_json_publish``."""
+    """Works like ``notify_flow``, from async code. It takes the connections of ``aenqueue``."""
     event = _notification(queue, flow_id, name, value, notification_id)
     await aqueue_json_publish(_signals_of(queue), event, outbox=outbox, connection=connection)
 

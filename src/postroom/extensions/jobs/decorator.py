@@ -109,7 +109,8 @@ def job(name: Any = None, **options: Any) -> Any:
 
     Write ``@job``, or ``@job(…)`` with options. The arguments are stored as JSON, and validated against their
     annotations. Each option that takes seconds also takes a ``timedelta``. A key, as in ``order_by="user_id"``, is
-    the name of a parameter, a tuple of such names, or a function of the dict of arguments.
+    the name of a parameter, a tuple of such names, or a function of the dict of arguments. Its value is a text, a
+    whole number, a bool, a UUID, an enum, a date or time, a ``Decimal``, a secret or a tuple of these.
 
     A worker runs the decorators above and below ``@job``. If all of them stand below it and accept keywords, they get
     the arguments by their names.
@@ -122,7 +123,8 @@ def job(name: Any = None, **options: Any) -> Any:
             10.
         backoff: The longest delay before the first retry. The default is 5 seconds. This maximum doubles with each
             retry until it reaches an hour, and the worker picks a random delay below it. You can also give a list of
-            delays, such as ``[5, 300, 7200]``. The last one repeats, and jitter shortens each by up to 10 %.
+            delays, such as ``[5, 300, 7200]``, each of up to a year. The last one repeats, and jitter shortens each
+            by up to 10 %.
         retry_for: For how many seconds after its first failure the job is retried. Then it becomes a dead letter.
             If you give no ``max_attempts``, the job may have any number of attempts in that time.
         retry_rules: Overrides these three options for certain exceptions and their subclasses.
@@ -149,8 +151,8 @@ def job(name: Any = None, **options: Any) -> Any:
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. One job is enqueued at each
             scheduled time, however many workers run. After a crash, it may be enqueued twice with the same id. Each
             parameter of the function needs a default. By default, runs do not overlap.
-        missed: What is enqueued for the times when no worker ran: a job for the ``"latest"``, which is the default,
-            one for ``"all"`` of them (up to 1,000), or ``"none"``.
+        missed: Says what happens to the times that passed while no worker ran. By default, only the ``"latest"`` gets
+            a job. ``"all"`` enqueues one for each, up to 1,000, and ``"none"`` skips them.
 
     Other Parameters: Limits and order
         limit: How many jobs may run at the same time, on all workers together.
@@ -161,18 +163,21 @@ def job(name: Any = None, **options: Any) -> Any:
         fair_by: A key, such as the customer. Customers take turns, and a customer who is alone gets every worker. If
             you also give ``limit_by``, it must be the same key.
         priorities: Allows every ``priority`` in ``with_options``. You do not need it if the job has a key or a limit.
-        order_by: A key. Jobs with the same key run one at a time, in the order in which they were enqueued. The later
-            ones wait while a failed job is retried. It cannot be combined with ``unique_by``.
+        order_by: Names the parameter whose jobs must stay in order. For example, with ``order_by="account"``, the
+            jobs of each account run one at a time, in the order in which they were enqueued. The later ones wait
+            while a failed job is retried. It cannot be combined with ``unique_by``.
 
     Other Parameters: Duplicates
-        unique_by: A key. Of the waiting jobs with the same key, only one runs. Jobs of different tenants are never
-            merged.
-        keep: Which job of a ``unique_by`` key runs: the ``"latest"`` of those that wait, which is the default, or the
-            ``"first"``. Then a new job is skipped while another waits, runs or awaits a retry.
-        debounce: With ``unique_by``, the seconds without a new job of its key after which a job runs.
-        debounce_max: The most seconds for which new jobs can postpone that, by default 10 times ``debounce``.
+        unique_by: Names the parameter that identifies duplicates. For example, with ``unique_by="page"``, three
+            waiting jobs for page 7 become one job. Jobs of different tenants are never merged.
+        keep: Says which of the duplicates runs. By default, it is the ``"latest"`` of those that wait. With
+            ``"first"``, a new job is skipped while another waits, runs or awaits a retry.
+        debounce: With ``unique_by``, a job waits until no duplicate has arrived for this many seconds.
+        debounce_max: Duplicates can postpone a job by at most this many seconds. The default is 10 times
+            ``debounce``.
         once: Runs the job in a transaction of Django or SQLAlchemy that records its id for 7 days, so that its writes
-            to that database take effect exactly once. It cannot be combined with ``unique_by``.
+            to that database take effect exactly once. So do the jobs that it enqueues, but not emails, files or calls
+            to other services. Callbacks after the commit run at most once. It cannot be combined with ``unique_by``.
         using: The alias of Django's database for ``once``, if it is not the default one.
 
     Other Parameters: Concurrency and processes

@@ -50,14 +50,20 @@ class Enqueuer(Generic[P]):
         self._options = options
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Enqueues a call, and returns the job's id. Raises the errors of ``queue_json_publish``.
+        """Stores the call for a worker, and returns the job's id. Inside a transaction, the job runs only if you
+        commit.
 
         Args:
             *args: The function's positional arguments.
             **kwargs: Its keyword arguments.
 
         Raises:
-            WrongPayload: The arguments do not fit the function, or one would be a marker such as ``Depends(…)``.
+            WrongPayload: The arguments do not fit the function or are too large, or one would be a marker such as
+                ``Depends(…)``.
+            NotPublished: The job was not stored.
+            PublishUnknown: The job may have been stored.
+            OutboxError: The database has no outbox, or refuses to store the job.
+            PostroomError: An option is invalid, or the call would block a running event loop: use ``aenqueue`` there.
         """
         refuse_async(f"{self._name}.enqueue", "aenqueue", self._options.connection)
         message = self._message(args, kwargs)
@@ -66,7 +72,12 @@ class Enqueuer(Generic[P]):
 
     @mark_coroutine_function
     def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
-        """Works like ``enqueue``, from async code."""
+        """Works like ``enqueue``, from async code.
+
+        The option ``connection`` may also be SQLAlchemy's AsyncSession, async_scoped_session or AsyncConnection, or a
+        connection of asyncpg or of async psycopg. In Django it joins the transaction that the ORM's ``acreate`` would
+        join, such as that of a caller of ``async_to_sync``.
+        """
 
         async def publish() -> str:
             self._refuse_using()
@@ -77,11 +88,15 @@ class Enqueuer(Generic[P]):
         return in_callers_transaction(publish, structs.asdict(self._options), f"{self._name}.aenqueue")
 
     def enqueue_many(self, calls: Iterable[Any], /) -> list[str]:
-        """Enqueues many calls in order, and returns their ids. Raises the errors of ``queue_json_publish_many``.
+        """Enqueues many calls in order, and returns their ids. It checks all of them first, and then stores 1,000 at
+        a time.
 
         Args:
             calls: A dict or a tuple of arguments for each call. For a flow with one parameter, also the arguments
                 themselves.
+
+        Raises:
+            PublishError: Some jobs were not stored, or may not have been. The error's ``unpublished`` has their ids.
         """
         refuse_async(f"{self._name}.enqueue_many", "aenqueue_many", self._options.connection)
         messages = self._messages(calls)
@@ -119,8 +134,9 @@ class Enqueuer(Generic[P]):
             hard_timeout: The run time after which the job's process is killed, within a second unless Celery's tasks
                 run there too. If ``timeout`` is not given, it is the same.
             job_id: 1 to 128 printable characters, by default a new ULID. Pass your own to enqueue the same job again
-                after PublishUnknown. On a shared queue, ``@`` and the job's name are appended, and count towards the
-                length. The id is an idempotency key for flows and with ``once=True``; other jobs run duplicates too.
+                after ``PublishUnknown``. On a shared queue, ``@`` and the job's name are appended, and count towards
+                the length. The id is an idempotency key for flows and with ``once=True``; other jobs run duplicates
+                too.
             replace: Reschedules the job with this ``job_id``: the new job takes its place unless it has started, and
                 runs even if that id has succeeded with ``once=True``. Not for a flow.
             name: The kind of job, which logs, commands, the dashboard and metrics show. Use a few fixed names of up

@@ -73,7 +73,11 @@ class Observer:
         return await aevent_status(self._route, job_id)
 
     def cancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
-        """Cancels the job, as ``cancel_event`` does.
+        """Cancels a job that is delayed or waits for a worker.
+
+        For a job with ``once=True``, a call without ``running`` or ``connection`` records the cancellation, so that
+        no job that was enqueued with this id runs. It waits for a running job to end, and returns True or False, also
+        in a Django transaction. In an open SQLAlchemy session it returns None.
 
         Args:
             job_id: The id that ``enqueue`` has returned.
@@ -83,6 +87,17 @@ class Observer:
         Returns:
             True if the job is cancelled, False if it has run, keeps running or does not exist, and None if the
             outcome is not known yet.
+
+        Raises:
+            BrokerError: The broker is unavailable.
+            OutboxError: The database has no outbox.
+            PostroomError: The database is locked for too long.
+
+        The outcome is unknown on RabbitMQ for a job that waits in its queue, and in a transaction, where the
+        cancellation takes effect at the commit. The job will then not run if it is still waiting.
+
+        The call also returns None if the worker that holds the job does not answer within 2 seconds. That job may be
+        cancelled later, or may run.
         """
         refuse_async(f"{self._name}.cancel", "acancel", connection)
         return cancel_event(self._route, job_id, running=running, connection=connection)
@@ -136,8 +151,8 @@ class Observer:
 
     @joins_at_call
     async def aresult(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
-        """Waits like ``result``, but occupies no thread between its queries. Cancel it to stop waiting, which does
-        not cancel the job."""
+        """Works like ``result``, from async code. It occupies no thread between its queries. Cancel it to stop
+        waiting, which does not cancel the job."""
         from postroom.extensions.result_wait import ResultWait
 
         return await ResultWait(self._route, self._function, job_id, timeout).wait_async()

@@ -104,9 +104,10 @@ class Schedules:
             job: A job or a flow.
             arguments: Its arguments, by their names.
             every: ``"5m"``, a timedelta, or ``cron("0 7 * * mon", timezone="Europe/Berlin")``.
-            missed: What runs after an outage: the ``"latest"`` time, ``"all"`` or ``"none"``.
+            missed: Says which of the times that passed during an outage get a job: the ``"latest"``, ``"all"`` or
+                ``"none"``.
             paused: Pauses or resumes it too. By default, a paused schedule stays paused.
-            connection: As for ``queue_json_publish``.
+            connection: The transaction to join, as for ``Job.with_options``.
 
         Raises:
             DeclarationError: ``every`` or its time zone is invalid, or it is due more often than ``min_interval``.

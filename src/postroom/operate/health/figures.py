@@ -56,8 +56,8 @@ class QueueFigures(Struct, frozen=True):
 def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     """Returns the metrics that ``postroom queues`` shows, as a ``QueueFigures`` for each queue's name.
 
-    If a worker does not answer, this takes 2 seconds. It imports the application's handlers and Celery's tasks if
-    only they can say which queues there are.
+    If a worker does not answer, this takes 2 seconds. It imports the application's jobs and Celery's tasks if only
+    they can say which queues there are.
 
     Args:
         *queues: Queues, jobs, flows or names; by default all queues. One that has never been used is then left out,
