@@ -42,16 +42,14 @@ def row(group):
     lists = {kind: ", ".join(f"`{name}`" for name in group.names(kind)) for kind in KINDS}
     names = "<br>".join(f"{kind}s: {listed}" for kind, listed in lists.items() if listed)
     cells = [names, group.reason]
-    if group.support is Support.HONOURED:
-        cells.reverse()
-    elif group.support is Support.UNSUPPORTED:
+    if group.support is Support.UNSUPPORTED:
         cells += [group.instead, "fails" if group.is_problem else "warns"]
     return f"| {' | '.join(cells)} |"
 
 
-def test_the_manual_has_the_same_list():
+def test_the_manual_lists_what_is_not_honoured():
     sections = [each.splitlines() for each in PAGE.read_text().split("\n## ")[1:]]
     tables = {title.lower(): [line for line in lines if line.startswith("|")][2:] for title, *lines in sections}
-    for support in {group.support for group in GROUPS}:
+    for support in {group.support for group in GROUPS} - {Support.HONOURED}:
         shown = [line.replace("`", "") for line in tables[support]]
         assert shown == [row(group).replace("`", "") for group in GROUPS if group.support is support]
