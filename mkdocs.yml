@@ -73,7 +73,6 @@ nav:
       - Pass a tenant or request id: how-to/context.md
       - Pass secrets: how-to/secrets.md
       - Stream a job's output: how-to/output.md
-      - Schedules for each user: how-to/user-schedules.md
       - Write a flow: how-to/flows.md
       - When a flow fails: how-to/flow-failures.md
       - Change a running flow's code: how-to/flow-changes.md
@@ -91,8 +90,7 @@ nav:
       - Hosted services: hosting.md
       - Create tables with Alembic: how-to/alembic.md
       - Dashboard: how-to/dashboard.md
-      - Alerts: how-to/alerts.md
-      - Monitoring: how-to/monitoring.md
+      - Alerts and monitoring: how-to/monitoring.md
       - Job history: how-to/history.md
       - Search and erase: how-to/search.md
       - Troubleshooting: troubleshooting.md

@@ -5,8 +5,7 @@ how-to/jobs.md: task define enqueue delay arguments decorator rename
 how-to/transactions.md: atomic commit rollback outbox same sqlalchemy session django
 how-to/retries.md: retry exponential backoff jitter failed job attempts dlq requeue too many requests
 how-to/timeouts.md: time limit hang stuck kill job
-how-to/schedules.md: cron crontab beat recurring interval daily later
-how-to/user-schedules.md: dynamic runtime customer cron
+how-to/schedules.md: cron crontab beat recurring interval daily later dynamic runtime customer
 how-to/limits.md: throttle concurrency tenant expire
 how-to/fairness.md: priority urgent tenant noisy neighbor
 how-to/order.md: fifo sequential serial ordering
@@ -26,8 +25,7 @@ how-to/live-pages.md: websocket realtime browser
 how-to/errors.md: exceptions sentry self-hosted
 how-to/consumers.md: scale pool memory leak recycle thread safety
 how-to/dashboard.md: flower admin web ui
-how-to/alerts.md: slack webhook notify
-how-to/monitoring.md: send errors sentry prometheus grafana metrics opentelemetry tracing
+how-to/monitoring.md: send errors sentry prometheus grafana metrics opentelemetry tracing slack webhook notify
 how-to/search.md: gdpr delete find
 how-to/history.md: retention cleanup
 how-to/postgresql.md: postgres pgbouncer
