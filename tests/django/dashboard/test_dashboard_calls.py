@@ -1,11 +1,8 @@
 """How the dashboard writes an event as a call."""
 
-import msgspec
 import pytest
 
 from postroom.operate.events.calls import MAX_LENGTH, describe_call
-from postroom.operate.events.dead import PREVIEW_SIZE
-from postroom.processors.email.queues import Mail
 
 DJANGO_TASK = b'{"task":"a.add","args":[1],"kwargs":{},"priority":0,"run_after":null}'
 
@@ -32,14 +29,6 @@ def test_an_event_reads_like_its_call(queue, name, body, expected):
     hidden = describe_call(queue, name, body, with_payload=False)
     assert f"{call.name}({call.arguments})" == expected
     assert (hidden.name, hidden.arguments) == (call.name, None)
-
-
-@pytest.mark.parametrize(("only", "shown"), [([], '"ada@x.org", "bo@x.org"'), (["bo@x.org"], '"bo@x.org"')])
-def test_a_mail_is_described_by_its_recipients_and_subject(only, shown):
-    mail = Mail("<1@x.org>", subject="Hello", body="text " * 999, to=["ada@x.org", "bo@x.org"], only=only)
-    preview = msgspec.json.encode(mail)[:PREVIEW_SIZE]
-    assert str(describe_call("email", "", preview, with_payload=True)) == f'email(to=[{shown}], subject="Hello", …)'
-    assert str(describe_call("email", "", preview, with_payload=False)) == "email"
 
 
 @pytest.mark.parametrize("body", [b"{" * 9999, b"\xff\x1b" * 9999, b'{"', b"{]]", b'{"a":"' + b"\\" * 9999], ids=len)

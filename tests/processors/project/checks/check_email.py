@@ -19,6 +19,7 @@ from typing import Any
 from uuid import uuid4
 
 import django
+import msgspec
 import pytest
 from django.core import mail
 from django.core.mail import EmailMessage, EmailMultiAlternatives
@@ -32,6 +33,8 @@ from django.utils.safestring import SafeString
 from postroom import Retry, job
 from postroom.base.policy.retry import backoff
 from postroom.errors import WrongPayload
+from postroom.operate.events.calls import describe_call
+from postroom.operate.events.dead import PREVIEW_SIZE
 from postroom.processors import mailings
 from postroom.processors.email import connections, keep, mail_refused, mail_sent, notifications
 from postroom.processors.email.checks import check_backends
@@ -994,3 +997,11 @@ def test_forgetting_somebody_without_an_address_deletes_no_mails(django_user_mod
     mail.send_mail("Hi", "x" * 1_100_000, None, ["ada@example.com", "bob@example.com"])
     keep.forget(django_user_model(username="eve"))
     assert StoredMail.objects.count() == 1
+
+
+@pytest.mark.parametrize(("only", "shown"), [([], '"ada@x.org", "bo@x.org"'), (["bo@x.org"], '"bo@x.org"')])
+def test_a_mail_is_described_by_its_recipients_and_subject(only, shown):
+    mail = Mail("<1@x.org>", subject="Hello", body="text " * 999, to=["ada@x.org", "bo@x.org"], only=only)
+    preview = msgspec.json.encode(mail)[:PREVIEW_SIZE]
+    assert str(describe_call("email", "", preview, with_payload=True)) == f'email(to=[{shown}], subject="Hello", …)'
+    assert str(describe_call("email", "", preview, with_payload=False)) == "email"
