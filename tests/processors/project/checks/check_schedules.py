@@ -350,7 +350,7 @@ def test_the_admin_validates_and_lists_schedules(postroom: Any, client: Client) 
     assert "0 7 * * mon" in client.get(page).content.decode()
     form = {"action": "publish_now", "_selected_action": [stored_schedule.pk], "csrfmiddlewaretoken": "of this page"}
     for _ in range(2):
-        assert "weekly: enqueued in" in client.post(page, form, follow=True).content.decode()
+        assert "Weekly: enqueued in" in client.post(page, form, follow=True).content.decode()
     assert postroom.published(reports) == [{"customer": 7}]
     Schedule.objects.update(queue="gone")
     assert client.post(page, {"action": "pause", "_selected_action": [stored_schedule.pk]}).status_code == 302
