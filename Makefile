@@ -6,7 +6,7 @@ JOBS ?= 4
 PARALLEL := -m pytest -n $(JOBS) --durations 5
 PYTEST := $(PYTHON) $(PARALLEL)
 # tests/tiers.py explains the tiers.
-SHORT := --tier short $(addprefix --area ,$(AREA))
+SHORT := --tier short $(addprefix --area=,$(AREA))
 # The examples and our own tools run only with the versions in constraints.txt.
 ONLY_PINNED := $(addprefix --deselect tests/,examples/ soaks/ testbed/ test_borders.py)
 BROKER ?=
