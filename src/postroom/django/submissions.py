@@ -143,14 +143,15 @@ class _Submission:
                 return first.outcome
             time.sleep(POLL_INTERVAL)
         text = "This form was already sent, and its outcome is not known yet. Reload this page in a moment."
-        return Outcome(
-            self._request.path, [(name, None) for name in self._request.GET], Notice(text, is_warning=True)
-        )
+        return self._same_page(Notice(text, is_warning=True))
+
+    def _same_page(self, notice: Notice) -> Outcome:
+        return Outcome(self._request.path, [(name, None) for name in self._request.GET], notice)
 
     def _outcome(self, response: HttpResponseBase | None) -> Outcome | None:
         notice = self._request.META.get(_NOTICE)
         if not isinstance(response, HttpResponseRedirect):
-            return notice and Outcome(self._request.path, [(name, None) for name in self._request.GET], notice)
+            return None if notice is None else self._same_page(notice)
         url = urlsplit(response.url)
         parameters = [
             (name, None if value == self._request.GET.get(name) else value)

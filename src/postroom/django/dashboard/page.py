@@ -176,15 +176,17 @@ def job_url(queue: str, job_id: str) -> str:
     return reverse("postroom:event", args=[queue], query={"id": job_id}) if job_id else ""
 
 
+def actor_of(request: HttpRequest) -> Actor:
+    return Actor(str(request.user.get_username()), "dashboard")
+
+
 def record_action(
     request: HttpRequest, action: str, queue: str, description: str, *, key: str = "", job_id: str = ""
 ) -> None:
     """Writes what the user has done to the log and to the audit log, with the form's ``reason``. The next page says
     it too, and links to the job ``job_id``."""
     show_notice(request, f"You have {description}.", job_url(queue, job_id))
-    name = str(request.user.get_username())
+    actor = actor_of(request)
     # A warning, because Django logs nothing less by default.
-    log.warning("dashboard: %s has %s", safe(name), description)
-    record_change(
-        broker(), Actor(name, "dashboard"), action, queue, description, request.POST.get("reason", ""), key=key
-    )
+    log.warning("dashboard: %s has %s", safe(actor.name), description)
+    record_change(broker(), actor, action, queue, description, request.POST.get("reason", ""), key=key)

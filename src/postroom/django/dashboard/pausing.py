@@ -12,13 +12,12 @@ from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.django.submissions import show_notice
 from postroom.extend import Broker
 from postroom.operate import pauses
-from postroom.operate.events.audit import Actor
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.queue_names import known_queues
 
 from .consumers import build_running_context
 from .monitor import get_monitor
-from .page import may_change, page, render_page
+from .page import actor_of, may_change, page, render_page
 
 log = logging.getLogger("postroom")
 
@@ -55,7 +54,7 @@ def pause_all(request: HttpRequest) -> HttpResponse:
 def pause(request: HttpRequest, broker: Broker, name: str, queues: list[str]) -> None:
     """Pauses ``name``, which stands for these queues, and waits until the workers have confirmed that."""
     watch = pauses.PauseWatch(broker, queues)
-    actor = _actor(request)
+    actor = actor_of(request)
     earlier = pauses.pause(broker, name, queues, actor, request.POST.get("reason", ""))
     if earlier is None:
         log.warning("dashboard: %s has paused %s", safe(actor.name), pauses.subject(name))
@@ -70,7 +69,7 @@ def pause(request: HttpRequest, broker: Broker, name: str, queues: list[str]) ->
 
 def resume(request: HttpRequest, broker: Broker, name: str, queues: list[str]) -> None:
     """Resumes ``name``, which stands for these queues."""
-    actor = _actor(request)
+    actor = actor_of(request)
     kept = pauses.resume(broker, name, queues, actor, request.POST.get("reason", ""))
     log.warning("dashboard: %s has resumed %s", safe(actor.name), pauses.subject(name))
     notice = f"You have resumed {pauses.subject(name)}."
@@ -79,7 +78,3 @@ def resume(request: HttpRequest, broker: Broker, name: str, queues: list[str]) -
     if broker.is_paused(ALL_QUEUES):
         notice += " No job starts yet, because everything is still paused."
     show_notice(request, notice)
-
-
-def _actor(request: HttpRequest) -> Actor:
-    return Actor(str(request.user.get_username()), "dashboard")
