@@ -13,8 +13,8 @@ WARM_UP_SECONDS = 2.0
 """The time in which the worker raises its concurrency. Its starts must keep to the rate too."""
 WINDOW_SECONDS = 3.0
 MAX_LEAD_SECONDS = 0.2
-"""How far the starts may ever be ahead of an even spread. A worker makes up for 0.12 s of late starts, and a job
-reads the clock a moment after it has started."""
+"""Seconds by which jobs may start earlier than the rate allows. A worker makes up for 0.12 s of late starts, and
+a job reads the clock a moment after it has started."""
 
 
 def reach(trial: Trial, rate: int, job_seconds: float) -> None:

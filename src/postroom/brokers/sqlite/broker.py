@@ -187,9 +187,8 @@ class SQLiteBroker(TableBroker):
             if not paused:
                 connection.execute("DELETE FROM held_queues WHERE queue = ?", (number,))
             if queue == ALL_QUEUES:
-                connection.execute(
-                    "INSERT OR IGNORE INTO deleted_queues VALUES (?)", (number,)
-                )  # It is never listed.
+                # The row is no queue, so it must not be listed.
+                connection.execute("INSERT OR IGNORE INTO deleted_queues VALUES (?)", (number,))
                 sockets = [socket for (socket,) in connection.execute(_ALL_SOCKETS)]
             else:
                 sockets = wake.subscribed(connection, number)

@@ -56,7 +56,7 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
 
     ``final`` is the ``Outcome`` of an event that counts as ``dropped`` because it was cancelled or replaced, or
     because it was a request that failed, and of a job that a flow has given up. Whoever cancels a waiting event
-    records that as such an attempt. Whoever requeues a dead letter records that as a ``retried`` attempt without a
+    records that as such an attempt. The requeue of a dead letter is recorded as a ``retried`` attempt without a
     duration and a ``pid``.
 
     ``reply`` is the mail server's answer to an attempt to send a mail.
@@ -133,7 +133,7 @@ def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
     undoes only a failure."""
     witnessed = [attempt for attempt in attempts if not attempt.is_presumed]
     if len(witnessed) > 1 and witnessed[0].is_requeue and not witnessed[1].has_failed:
-        del witnessed[0]  # The clock of whoever has requeued it was ahead of the consumer's.
+        del witnessed[0]  # The requeue's clock was ahead of the consumer's.
     if not witnessed or witnessed[0].final_outcome is None:
         for attempt in attempts:
             if attempt.is_presumed:
