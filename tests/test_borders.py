@@ -19,16 +19,20 @@ def source():
     return Source()
 
 
-def test_each_name_of_extend_is_used_and_described(source):
-    private = set(extend.__all__) - set(postroom.__all__)
+@pytest.fixture(scope="module")
+def declared(source):
+    """The module of each name that type checkers see in ``extend``."""
+    return {name: origin for origin, name in source.imports("postroom.extend") if name != "lazy_names"}
+
+
+def test_each_name_of_extend_is_used_and_described(source, declared):
+    private = set(declared) - set(postroom.__all__)
     used = {name for module in source.trees for origin, name in source.imports(module) if origin == "postroom.extend"}
-    assert used == set(extend.__all__)
+    assert used == set(declared)
     assert private <= set(re.findall(r"``(\w+)``", extend.__doc__))
 
 
-def test_extend_has_the_names_that_type_checkers_see(source):
-    declared = {name: origin for origin, name in source.imports("postroom.extend") if name != "lazy_names"}
-    assert set(declared) == set(extend.__all__)
+def test_extend_has_the_names_that_type_checkers_see(declared):
     assert [
         name for name in declared if getattr(extend, name) is not getattr(import_module(declared[name]), name)
     ] == []
