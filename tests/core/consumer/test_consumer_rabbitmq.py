@@ -168,14 +168,17 @@ def test_in_process_an_outcome_outlives_its_connection(stage: Stage, rabbit_node
     stage.until(lambda: stage.ns() == [1])
     proxy.heal()
     stage.until(lambda: stage.ns("begin") == [1, 2])
-    # and the second after it has been delivered again.
+    # and the second after the broker is back.
     proxy.cut()
     stage.until(lambda: stage.log(consumer).count("the broker is back") == 2)
+    stage.until(lambda: stage.broker.figures("plain").consumers == 1)
     stage.open_gate("second")
-    stage.until(lambda: stage.ns() == [1, 2])
+    # The second may be redelivered later still. The worker holds one at a time, so a third follows its settlement.
+    stage.publish("plain", {"n": 3})
+    stage.until(lambda: 3 in stage.ns())
     assert stage.stop(consumer) == 0
     proxy.close()
-    assert stage.ns("begin") == [1, 2]
+    assert stage.ns("begin") == stage.ns() == [1, 2, 3]
     assert stage.broker.figures("plain").ready == 0
 
 
