@@ -42,12 +42,6 @@ def may_see_payloads(user: Any, queue: str) -> bool:
     return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", sees_payloads_by_default(user, queue), user, queue)
 
 
-def may_see_recipients(user: Any, queue: str) -> bool:
-    """Returns whether the user may see a mail queue's recipients and the server's replies. These have no link that
-    resets a password, so superusers may by default."""
-    return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", getattr(user, "is_superuser", False), user, queue)
-
-
 def sees_payloads_by_default(user: Any, queue: str) -> bool:
     """Returns whether the user may see this queue's payloads if no function decides: superusers, except for email."""
     return getattr(user, "is_superuser", False) and queue not in EMAIL_QUEUES

@@ -12,7 +12,7 @@ from django.urls import reverse
 from django.utils.html import format_html_join
 from msgspec import Struct
 
-from postroom.base.formatting import format_count, format_duration, format_precise_duration
+from postroom.base.formatting import format_count, format_precise_duration
 from postroom.operate.health.metrics import Interval, MetricsReader, percentile
 from postroom.operate.health.periods import DAY, HOUR, MINUTE, PERIODS, QUARTER_HOUR, Period
 
@@ -125,7 +125,6 @@ def build_charts(
         "zone": time.strftime("%Z"),
         "all": charts,
         "steps": interval_count,
-        "interval": "minute" if period.interval == MINUTE else format_duration(period.interval),
         "ticks": _build_ticks(period, period_start),
         "marks": fit_marks(marks[-MAX_MARKS:]),
         "rows": table_rows,

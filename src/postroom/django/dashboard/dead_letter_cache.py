@@ -3,8 +3,8 @@
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
-from concurrent.futures import wait
+from collections.abc import Mapping
+from concurrent.futures import Future, wait
 from functools import lru_cache, partial
 from typing import Final
 
@@ -23,48 +23,6 @@ COOLDOWN_FACTOR: Final = 10
 MAX_TIME_RANGES: Final = 8
 """For how many ranges of time the groups are cached."""
 
-ProgressCallback = Callable[[int], None]
-"""Is called with the number of dead letters that are read so far."""
-
-
-class DeadLetterScan:
-    """Calls ``read`` in the background, and follows how many of the ``total_count`` dead letters it has read.
-
-    Attributes:
-        has_ended: Whether ``read`` has returned or failed.
-        error: Why the scan has ended early, or an empty string.
-    """
-
-    def __init__(self, total_count: int, read: Callable[[ProgressCallback], object]) -> None:
-        self.has_ended = False
-        self.error = ""
-        self._total_count = total_count
-        self._read_count = 0
-        self._read = read
-        self._future = in_background(self._run)
-
-    @property
-    def progress(self) -> str:
-        """A sentence that says how many dead letters are read so far. It is empty when the scan has ended."""
-        if self.has_ended:
-            return ""
-        return f"Still loading: {self._read_count:,} of {self._total_count:,} dead letters are read so far."
-
-    def wait(self) -> None:
-        """Waits up to ``PAGE_TIMEOUT`` for the scan to end."""
-        wait([self._future], PAGE_TIMEOUT)
-
-    def _run(self) -> None:
-        try:
-            self._read(self._set_read_count)
-        except PostroomError as error:
-            self.error = str(error)
-        finally:
-            self.has_ended = True
-
-    def _set_read_count(self, count: int) -> None:
-        self._read_count = count
-
 
 class _CachedGroups(Struct, frozen=True):
     """The grouped dead letters of a queue. They are not read again before the monotonic time ``cooldown_end``."""
@@ -75,15 +33,24 @@ class _CachedGroups(Struct, frozen=True):
 
 
 class DeadLetterCache:
-    """Caches the dead letters of each queue, grouped by their errors."""
+    """Caches the dead letters of each queue, grouped by their errors. ``error`` is why the latest scan failed."""
 
     def __init__(self, broker: Broker, time_range: TimeRange = ALL_TIME) -> None:
-        self.latest_scan: DeadLetterScan | None = None
+        self.error = ""
+        self._scan: Future[None] | None = None
+        self._read_count = self._total_count = 0
         self._broker = broker
         self._lock = threading.Lock()
         self._entries: defaultdict[str, _CachedGroups] = defaultdict(_CachedGroups)
         self._chooser = choose_dead_letters(time_range=time_range)
         self._get_range_cache = lru_cache(MAX_TIME_RANGES)(partial(DeadLetterCache, broker))
+
+    @property
+    def progress(self) -> str:
+        """A sentence that says how many dead letters are read so far. It is empty when the scan has ended."""
+        if self._scan is None or self._scan.done():
+            return ""
+        return f"Still loading: {self._read_count:,} of {self._total_count:,} dead letters are read so far."
 
     def within(self, time_range: TimeRange) -> "DeadLetterCache":
         """Returns the cache of the letters that have died in a range of time."""
@@ -99,11 +66,13 @@ class DeadLetterCache:
             changed_counts = {
                 queue: count for queue, count in letter_counts.items() if self._needs_scan(queue, count)
             }
-            is_idle = self.latest_scan is None or self.latest_scan.has_ended
-            if changed_counts and is_idle:
-                self.latest_scan = DeadLetterScan(sum(changed_counts.values()), partial(self._read, changed_counts))
-        if self.latest_scan is not None:
-            self.latest_scan.wait()
+            if changed_counts and (self._scan is None or self._scan.done()):
+                self.error = ""
+                self._read_count, self._total_count = 0, sum(changed_counts.values())
+                self._scan = in_background(partial(self._read, changed_counts))
+        if self._scan is not None:
+            wait([self._scan], PAGE_TIMEOUT)
+
         groups = []
         for queue, count in letter_counts.items():
             if count:
@@ -122,16 +91,20 @@ class DeadLetterCache:
         entry = self._entries[queue]
         return letter_count != entry.letter_count and time.monotonic() >= entry.cooldown_end
 
-    def _read(self, letter_counts: Mapping[str, int], report_progress: ProgressCallback) -> None:
+    def _read(self, letter_counts: Mapping[str, int]) -> None:
         count_in_earlier_queues = 0
 
-        def report_total_progress(count: int) -> None:
-            report_progress(count_in_earlier_queues + count)
+        def note_progress(count: int) -> None:
+            self._read_count = count_in_earlier_queues + count
 
         for queue, letter_count in letter_counts.items():
             started_at = time.monotonic()
             old_entry = self._entries[queue]
-            groups = group_dead_letters(self._broker, [queue], self._chooser, report_total_progress)
+            try:
+                groups = group_dead_letters(self._broker, [queue], self._chooser, note_progress)
+            except PostroomError as error:
+                self.error = str(error)
+                return
             ended_at = time.monotonic()
             cooldown = COOLDOWN_FACTOR * (ended_at - started_at)
             with self._lock:

@@ -1,6 +1,5 @@
 """The pages that list dead letters by error, and requeue or drop them."""
 
-import logging
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -28,11 +27,9 @@ from postroom.operate.events.time_range import TimeRange
 
 from .event_display import build_letter_context, format_error
 from .monitor import get_monitor
-from .page import format_reason, job_url, may_change, may_see_payloads, page, record_action, render_page
+from .page import format_reason, job_url, log, may_change, may_see_payloads, page, record_action, render_page
 from .search import add_wildcards, search_url
 from .time_filter import get_bounds, with_time_range
-
-log = logging.getLogger("postroom")
 
 MOVE_TIMEOUT: Final = 10.0
 """Seconds that a request waits until dead letters are moved. Web servers kill much longer requests."""
@@ -63,15 +60,15 @@ def error_list(request: HttpRequest, time_range: TimeRange) -> HttpResponse:
         "time_query": urlencode(time_range.parameters()),
         "may_change_any": any(may_change(request.user, name) for name in {group.queue for group in groups}),
         "error_count": len(groups),
-        "scan_progress": cache.latest_scan.progress if cache.latest_scan else "",
-        "scan_error": cache.latest_scan.error if cache.latest_scan else "",
+        "scan_progress": cache.progress,
+        "scan_error": cache.error,
     }
     return render_page(request, "dead", "Dead letters", context)
 
 
 def _redirect_to_list(time_range: TimeRange, **parameters: str) -> HttpResponse:
-    query_string = urlencode({name: text for name, text in parameters.items() if text} | time_range.parameters())
-    return redirect(f"{reverse('postroom:dead')}?{query_string}".removesuffix("?"))
+    query = {name: text for name, text in parameters.items() if text} | time_range.parameters()
+    return redirect(reverse("postroom:dead", query=query))
 
 
 def _build_group_row(group: LetterGroup, user: Any) -> dict[str, Any]:

@@ -73,7 +73,7 @@ def enqueue_form(request: HttpRequest, queue: str) -> HttpResponse:
             form = _build_rerun_form(request, signatures, kept_call(story))
         except PostroomError as error:
             context = {"error": safe(str(error))}
-            return _with_status(render_page(request, "no_answer", "Run again", context, queue), 409)
+            return render_page(request, "no_answer", "Run again", context, queue, status=409)
     elif "name" not in request.GET and len(signatures) > 1:
         return render_page(request, "enqueue_choice", "Enqueue a job", {"names": list(signatures)}, queue)
     else:
@@ -92,11 +92,6 @@ def _build_rerun_form(request: HttpRequest, signatures: dict[str, Signature], or
             f"Instead, run manage.py postroom publish {original.route.name} --again {original.id}"
         )
     return EnqueueForm(request, signature, original)
-
-
-def _with_status(response: HttpResponse, status: int) -> HttpResponse:
-    response.status_code = status
-    return response
 
 
 class EnqueueForm:
@@ -119,9 +114,9 @@ class EnqueueForm:
         try:
             job_id = self._enqueue()
         except BrokerError as error:
-            return _with_status(self.render(str(error)), 503)
+            return self.render(str(error), status=503)
         except PostroomError as error:
-            return _with_status(self.render(self._describe_refusal(error)), 400)
+            return self.render(self._describe_refusal(error), status=400)
         show_notice(self._request, f"The {self._signature.kind} was enqueued.")
         return redirect(job_url(self._queue, job_id))
 
@@ -187,7 +182,7 @@ class EnqueueForm:
             return field.format(self._kept_arguments[field.name])
         return ""
 
-    def render(self, problem: str = "") -> HttpResponse:
+    def render(self, problem: str = "", status: int = 200) -> HttpResponse:
         original = self._original
         name = self._signature.name
         context = {
@@ -201,7 +196,7 @@ class EnqueueForm:
             "reason": self._request.POST.get("reason", ""),
         }
         heading = f"Run {name} again" if original else f"Enqueue {name}"
-        return render_page(self._request, "enqueue", heading, context, self._queue)
+        return render_page(self._request, "enqueue", heading, context, self._queue, status)
 
     def _build_row(self, field: ArgumentField) -> dict[str, Any]:
         text = self._get_text(field)

@@ -59,18 +59,11 @@ def _build_hit_row(hit: SearchHit, *, with_payload: bool, with_recipients: bool)
     # The header of a step has four other words before the id of its flow, which may contain spaces.
     *_, parent_flow_id = h.text(hit.headers, h.STEP).split(" ", maxsplit=4)
     return {
-        "queue": hit.queue,
-        "id": hit.id,
-        "state": hit.state,
+        "hit": hit,
         "phase": hit_phase(hit),
-        "at": hit.at,
         "time_label": "failed" if hit.state == "dead" else hit.time_label,
-        "attempt": hit.attempt,
-        "seconds": hit.seconds,
-        "host": hit.host,
         "call": call,
         "flow": hit.id if hit.state == "flow" else hit.timer_of,
-        "is_timer": bool(hit.timer_of),
         "step": step,
         "parent_flow": safe(parent_flow_id),
         "error": truncate(error, PREVIEW_LENGTH),

@@ -234,22 +234,19 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     has_event_action = event is not None and event.state in ("dead", "delayed", "running")
     return {
         "live": True,
+        "details": details,
         "flow": flow,
         "level": level,
         "situation": situation,
         "failed_steps": failed_steps,
-        "gap": details.gap,
-        "published": details.published,
         "payload": format_full_payload(details.body) if details.body else "",
         "fields": list(details.fields.items()),
         "result": format_full_payload(details.result) if details.result else "",
-        "details_advice": details.details_advice,
         "steps": _build_timeline(details, read_attempt_times(get_monitor().broker, flow.queue, flow.id)),
         "max_steps": MAX_STEPS,
         "max_parts": MAX_PARTS,
         "max_item_attempts": MAX_ITEM_ATTEMPTS,
         "version": repr(flow.since),
-        "checkpoints": details.checkpoints,
         "event": event,
         "traceback": safe_lines(event.traceback.rstrip()) if event else "",
         "may_notify": may_notify,
@@ -284,15 +281,8 @@ def _build_timeline(details: FlowDetails, attempts: list[ItemTime]) -> list[dict
     rows = []
     for step, span in zip(details.steps, spans, strict=True):
         parts = [{"step": part, **_place_bar(_find_item_span(part, span), whole)} for part in step.listed_parts]
-        rows.append(
-            {
-                "step": step,
-                **_place_bar(span, whole),
-                "outcome": step.outcome,
-                "traceback": safe_lines(step.traceback.rstrip()),
-                "parts": parts,
-            }
-        )
+        traceback = safe_lines(step.traceback.rstrip())
+        rows.append({"step": step, **_place_bar(span, whole), "traceback": traceback, "parts": parts})
     return rows
 
 

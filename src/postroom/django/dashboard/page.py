@@ -92,7 +92,7 @@ def page(*methods: str, permission: Callable[[Any, str], bool] | None = None) ->
 
 
 def render_page(
-    request: HttpRequest, name: str, heading: str, context: dict[str, Any], queue: str = ""
+    request: HttpRequest, name: str, heading: str, context: dict[str, Any], queue: str = "", status: int = 200
 ) -> HttpResponse:
     """Renders a page of the dashboard from the template ``name``.
 
@@ -118,8 +118,8 @@ def render_page(
         context["may_change"] = may_change(request.user, queue)
     html = _render(request, name, context)
     if is_update:
-        return JsonResponse({"html": html})
-    return HttpResponse(html)
+        return JsonResponse({"html": html}, status=status)
+    return HttpResponse(html, status=status)
 
 
 def _render(request: HttpRequest, name: str, context: dict[str, Any]) -> str:
@@ -139,12 +139,12 @@ def may_see_payloads(user: Any, queue: str) -> bool:
 
 def may_see_recipients(user: Any, queue: str) -> bool:
     """Returns whether this is a queue of outgoing mail, and the user may see its recipients and the server's replies.
-    The permission for payloads decides, but by default superusers may."""
+    The permission for payloads decides. These have no link that resets a password, so by default superusers may."""
     if queue not in MAIL_QUEUES:
         return False
-    if not isinstance(user, Visitor):
-        return permission.may_see_recipients(user, queue)
-    return bool(user.sees_payloads(queue)) if user.sees_payloads else user.is_superuser
+    if isinstance(user, Visitor):
+        return bool(user.sees_payloads(queue)) if user.sees_payloads else user.is_superuser
+    return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", getattr(user, "is_superuser", False), user, queue)
 
 
 def may_change(user: Any, queue: str) -> bool:

@@ -1,6 +1,5 @@
 """The page that pauses and resumes all queues, and the same actions for the page of one queue."""
 
-import logging
 from typing import Any, Final
 
 from django.core.exceptions import PermissionDenied
@@ -17,9 +16,7 @@ from postroom.operate.queue_names import known_queues
 
 from .consumers import build_running_context
 from .monitor import get_monitor
-from .page import actor_of, may_change, page, render_page
-
-log = logging.getLogger("postroom")
+from .page import actor_of, log, may_change, page, render_page
 
 MAX_RUNNING: Final = 50
 

@@ -100,7 +100,7 @@ def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpRe
             "verdict": "This queue has no workers. Its jobs will wait until you start one.",
             "level": row["badge"].level,
         }
-    return render_page(request, "queue", queue, context, queue)
+    return render_page(request, "queue", queue, context, queue, status=400 if refusal else 200)
 
 
 def _select_problems(snapshot: Snapshot, group: QueueGroup) -> list[Problem]:
@@ -165,9 +165,7 @@ def _change_limits(request: HttpRequest, broker: Broker, queue: str) -> HttpResp
     except PostroomError as error:
         if isinstance(error, BrokerError) or broker.controls is None:
             raise
-        response = _render_queue(request, queue, refusal=str(error))
-        response.status_code = 400
-        return response
+        return _render_queue(request, queue, refusal=str(error))
     get_monitor().forget(queue)
     return redirect(reverse("postroom:queue", args=[queue], fragment="limits"))
 

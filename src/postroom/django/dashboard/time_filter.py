@@ -26,9 +26,7 @@ def with_time_range(view: View) -> View:
             other_parameters = [(name, text) for name, text in request.GET.items() if name not in BOUNDS]
             problems = dict.fromkeys(BOUNDS, "") | (_find_problems(bounds) or {"until": str(error)})
             context = {"problems": problems, "bounds": bounds, "other_parameters": other_parameters}
-            response = render_page(request, "invalid_time", "Check the time", context)
-            response.status_code = 400
-            return response
+            return render_page(request, "invalid_time", "Check the time", context, status=400)
         return view(request, time_range=time_range, **arguments)
 
     return run_view

@@ -35,13 +35,13 @@ def waiting_list(request: HttpRequest, queue: str) -> HttpResponse:
     if request.method != "POST":
         return _render_list(request, broker, queue)
     if "retry_all" in request.POST:
-        response = _retry_all(request, broker, queue)
+        _retry_all(request, broker, queue)
     elif request.POST.get("retry"):
-        response = _retry_one(request, broker, queue)
+        _retry_one(request, broker, queue)
     else:
-        response = _cancel(request, broker, queue)
+        _cancel(request, broker, queue)
     monitor.forget(queue)
-    return response
+    return redirect("postroom:waiting", queue)
 
 
 def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
@@ -61,24 +61,22 @@ def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpRespon
     return render_page(request, "waiting", "Waiting jobs", context, queue)
 
 
-def _retry_all(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+def _retry_all(request: HttpRequest, broker: Broker, queue: str) -> None:
     count = retry_failed_events(broker, queue)
     record_action(request, "retry", queue, f"made {pluralize(count, 'job')} of {queue} due")
     show_notice(request, f"{pluralize(count, 'job')} will run now.")
-    return redirect("postroom:waiting", queue)
 
 
-def _retry_one(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+def _retry_one(request: HttpRequest, broker: Broker, queue: str) -> None:
     event_id = request.POST.get("retry", "")
     if retry_delayed_event(broker, queue, event_id):
         record_action(request, "retry", queue, f"made {safe(event_id)} of {queue} due")
         show_notice(request, "The job will run now.", job_url(queue, event_id))
     else:
         show_notice(request, "The job was no longer waiting.", job_url(queue, event_id), is_warning=True)
-    return redirect("postroom:waiting", queue)
 
 
-def _cancel(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+def _cancel(request: HttpRequest, broker: Broker, queue: str) -> None:
     event_id = request.POST.get("cancel", "")
     if cancel_waiting_event(broker, queue, event_id) is CancelOutcome.TOO_LATE:
         text = "It was too late to cancel the job, because it was no longer waiting."
@@ -86,4 +84,3 @@ def _cancel(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
     else:
         record_action(request, "cancel", queue, f"cancelled {safe(event_id)} of {queue}")
         show_notice(request, "The job was cancelled.", job_url(queue, event_id))
-    return redirect("postroom:waiting", queue)
