@@ -78,25 +78,26 @@ def run(args: Any) -> None:
     ceiling = ceiling_flags(args)
     app = application_for(args)
     from postroom.operate.deploy.files import deployment_files
+    from postroom.operate.deploy.plan import build_plan, select_workers
     from postroom.operate.import_application import load_application
 
     module = load_application(app)
-    files, warning = deployment_files(
-        args.output,
+    plan = build_plan(
         app,
         module,
-        user=args.user,
+        user="nobody" if args.output in ("kubernetes", "nagios") else args.user,  # Their files name no user.
         name=args.name,
         env_file=args.env_file,
         pool=pool_flags(args),
         grace=args.grace,
         ceiling=ceiling,
-        group=args.group,
-        excluded=args.exclude or (),
         image=args.image,
-        namespace=args.kubernetes_namespace,
-        separate_programs=args.separate_programs,
-        deploy_flags=_repeat_flags(args),
+    )
+    plan.separate_programs = args.separate_programs
+    plan.deploy_flags = _repeat_flags(args)
+    plan = select_workers(plan, args.group, args.exclude or [])
+    files, warning = deployment_files(
+        args.output, app, plan, env_file=args.env_file, image=args.image, namespace=args.kubernetes_namespace
     )
     print(files, end="")
     if warning:

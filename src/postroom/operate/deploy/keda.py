@@ -47,9 +47,9 @@ def build_scaler(deployment: str, secret: str, consumer: str, queues: list[str],
 
 def min_replicas_comment(queues: list[str]) -> str:
     """Returns a comment that says what a minimum of 0 replicas would do to these queues."""
-    if any(registry.assignments()[queue].schedule is not None for queue in queues):
-        return "# Keep minReplicaCount above 0: only a running worker runs these queues' schedules.\n"
     assignments = registry.assignments()
+    if any(assignments[queue].schedule is not None for queue in queues):
+        return "# Keep minReplicaCount above 0: only a running worker runs these queues' schedules.\n"
     companions: set[str] = set()
     for queue in queues:
         companions.update(assignments[queue].companions)

@@ -182,8 +182,10 @@ class ManifestRenderer:
     def _as_yaml(self, manifest: Manifest, part: str) -> str:
         """Adds the labels that the update selects, because kubectl skips an object that lacks them."""
         metadata = manifest["metadata"]
-        labels = {**metadata.get("labels", {}), NAME_LABEL: self.name, PART_LABEL: part}
-        return as_yaml({**manifest, "metadata": {**metadata, "labels": labels}}, self._namespace)
+        metadata["labels"] = {**metadata.get("labels", {}), NAME_LABEL: self.name, PART_LABEL: part}
+        if self._namespace is not None:
+            metadata["namespace"] = self._namespace
+        return as_yaml(manifest)
 
     def _grace_comment(self, queues: list[str]) -> str:
         grace = self._plan.grace
@@ -203,11 +205,13 @@ class ManifestRenderer:
         return {NAME_LABEL: self.name, "app.kubernetes.io/component": program}
 
     def _build_deployment(
-        self, program: str, command: list[str], port: int = 0, liveness_path: str = "", ready_path: str = ""
+        self, program: str, command: list[str], port: int, liveness_path: str = "", ready_path: str = ""
     ) -> Manifest:
-        """Returns a Deployment with one replica that runs ``command``. With a ``port``, it has probes: liveness
-        requests ``liveness_path``, or only connects if there is none, and readiness requests ``ready_path``, or does
-        as liveness does."""
+        """Returns a Deployment with one replica that runs ``command``. Its liveness probe requests
+        ``liveness_path``, or only connects if there is none. Its readiness probe requests ``ready_path``, or does the
+        same."""
+        liveness = _probe(port, liveness_path)
+        readiness = _probe(port, ready_path or liveness_path)
         container: dict[str, Any] = {
             "name": "postroom",
             "image": self._image,
@@ -216,14 +220,11 @@ class ManifestRenderer:
             "env": self._environment(),
             "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}},
             "securityContext": {"allowPrivilegeEscalation": False},
+            "ports": [{"containerPort": port}],
+            "startupProbe": {**liveness, "periodSeconds": 2, "timeoutSeconds": 5, "failureThreshold": 150},
+            "livenessProbe": {**liveness, "periodSeconds": 10, "timeoutSeconds": 5, "failureThreshold": 6},
+            "readinessProbe": {**readiness, "periodSeconds": 10, "timeoutSeconds": 5},
         }
-        if port:
-            liveness = _probe(port, liveness_path)
-            readiness = _probe(port, ready_path or liveness_path)
-            container["ports"] = [{"containerPort": port}]
-            container["startupProbe"] = {**liveness, "periodSeconds": 2, "timeoutSeconds": 5, "failureThreshold": 150}
-            container["livenessProbe"] = {**liveness, "periodSeconds": 10, "timeoutSeconds": 5, "failureThreshold": 6}
-            container["readinessProbe"] = {**readiness, "periodSeconds": 10, "timeoutSeconds": 5}
         pod: dict[str, Any] = {
             "terminationGracePeriodSeconds": self._plan.stop_timeout,
             "shareProcessNamespace": True,  # the pod's first process then reaps what handlers leave behind

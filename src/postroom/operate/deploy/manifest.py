@@ -20,9 +20,7 @@ def build_manifest(
     return {"apiVersion": api, "kind": kind, "metadata": metadata, "spec": spec}
 
 
-def as_yaml(value: Manifest, namespace: str | None) -> str:
-    if namespace is not None:
-        value = {**value, "metadata": {**value["metadata"], "namespace": namespace}}
+def as_yaml(value: Manifest) -> str:
     return "".join(f"{line}\n" for line in _render_lines(value))
 
 

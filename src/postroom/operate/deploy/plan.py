@@ -7,7 +7,6 @@ import pwd
 import re
 import stat
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -108,14 +107,14 @@ class DeploymentPlan(Programs):
     """
 
     user: str
-    shared: bool
-    dedicated: list[str]
     outbox: bool
     live: bool
     pool: list[str]
     ceiling: list[str]
     grace: float
     env_file: str | None
+    shared: bool = False
+    dedicated: list[str] = []
     group: str | None = None
     application_name: str = ""
     excluded: list[str] = []
@@ -177,31 +176,24 @@ def build_plan(
     app: str,
     module: ModuleType,
     *,
-    user: str | None = None,
-    name: str | None = None,
-    pool: Sequence[str] = (),
-    ceiling: Sequence[str] = (),
-    grace: float | None = None,
-    image: str | None = None,
-    env_file: str | None = None,
+    user: str | None,
+    name: str | None,
+    pool: list[str],
+    ceiling: list[str],
+    grace: float | None,
+    image: str | None,
+    env_file: str | None,
 ) -> DeploymentPlan:
     """Returns the plan for the queues and settings of an application that has been imported as ``module``.
 
     ``name`` follows ``postroom-`` in all names. It defaults to the namespace, or else to a name after the ``image``,
-    or else to the application's name. The other options become attributes of the plan.
+    or else to the application's name. The other options become attributes of the plan. Pass the result to
+    ``select_workers``.
 
     Raises DeclarationError if no queue has a handler, and SettingsError if the settings do not fit into files.
     """
     app_settings = settings()
-    # The consumer of a flow's queue also serves its companions.
-    companions: set[str] = set()
-    for assignment in registry.assignments().values():
-        companions.update(assignment.companions)
-    assignments = {
-        queue: assignment for queue, assignment in registry.assignments().items() if queue not in companions
-    }
-    dedicated = [queue for queue, assignment in assignments.items() if assignment.options.dedicated]
-    if not assignments:
+    if not registry.assignments():
         raise DeclarationError(
             f"there is nothing to deploy: no queue of {describe_app(app)} has a job or a handler. {NAME_THE_FACTORY}"
         )
@@ -230,12 +222,10 @@ def build_plan(
     plan = DeploymentPlan(
         **structs.asdict(programs),
         user=user or _default_user(programs),
-        shared=len(dedicated) < len(assignments),
-        dedicated=dedicated,
         outbox=any(source.used for source in sources()),
         live=app_settings.live_secret is not None,
-        pool=list(pool),
-        ceiling=list(ceiling),
+        pool=pool,
+        ceiling=ceiling,
         grace=grace,
         env_file=env_file and str(Path(env_file).absolute()),
     )
@@ -315,17 +305,17 @@ def through_release_link(plan: DeploymentPlan) -> DeploymentPlan:
     return linked_plan
 
 
-def narrow_plan(plan: DeploymentPlan, group: str | None, excluded: Sequence[str]) -> DeploymentPlan:
-    """Returns the plan with only the worker of ``group``, or without the ``excluded`` groups and queues. Raises
-    UnknownQueue."""
+def select_workers(plan: DeploymentPlan, group: str | None, excluded: list[str]) -> DeploymentPlan:
+    """Returns the plan with only the worker of ``group``, or with those of all but the ``excluded`` groups and
+    queues. Raises UnknownQueue."""
     if group is not None:
         groups = list(declared_groups())
         if group not in groups:
             raise UnknownQueue(f"no job is declared with group={group!r}{did_you_mean(group, groups)}")
-        return structs.replace(plan, group=group, shared=False, dedicated=[], live=False, mail_server=[])
+        return structs.replace(plan, group=group, live=False, mail_server=[])
     consumers = queues_by_consumer(excluded)
     dedicated = [queues[0] for name, queues in consumers.items() if name != SHARED_CONSUMER]
-    return structs.replace(plan, excluded=list(excluded), shared=SHARED_CONSUMER in consumers, dedicated=dedicated)
+    return structs.replace(plan, excluded=excluded, shared=SHARED_CONSUMER in consumers, dedicated=dedicated)
 
 
 def _environment(app_settings: Settings) -> dict[str, str]:
