@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct, field, structs
 
@@ -52,6 +52,11 @@ class Problem(Struct, frozen=True):
     queues: tuple[str, ...] = ()
     """The queues that are affected, the worst first, if one cause gives this problem to several."""
 
+    @classmethod
+    def of_queue(cls, queue: str, level: Level, state: CheckState, what: str, remedy: str, **more: Any) -> "Problem":
+        """Returns a problem whose subject is the one queue that it affects. ``more`` has further fields."""
+        return cls(level, state, queue, what, remedy, queue, **more)
+
     @property
     def key(self) -> str:
         """Identifies the problem while it lasts, although its numbers and its level change."""
@@ -99,6 +104,11 @@ def broker_problem(cause: str, subject: str = "broker") -> Problem:
     """Returns the problem of a broker that has raised an error."""
     description = with_cause("The broker cannot be used.", cause)
     return Problem(Level.CRITICAL, CheckState.NO_BROKER, subject, description, "postroom doctor")
+
+
+def cannot_check(subject: str, description: str, remedy: str = "postroom doctor") -> Problem:
+    """Returns the problem of a check that has no answer."""
+    return Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, subject, description, remedy)
 
 
 def with_errors(problem: Problem, errors: Mapping[str, int]) -> Problem:

@@ -32,7 +32,7 @@ from msgspec import structs
 
 from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.checks import SEVERITY, CheckState, CheckThresholds, Level
-from postroom.base.problem import Problem, broker_problem, with_cause
+from postroom.base.problem import Problem, broker_problem, cannot_check, with_cause
 from postroom.base.text.printable import safe, show
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import new_broker, settings
@@ -140,7 +140,7 @@ def run(args: Any) -> int:
             _write_cron_file(Path(args.cron), outcome.level, head)
         except OSError as error:
             reason = with_cause(f"The result cannot be written to {args.cron}.", str(error))
-            outcome = CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", reason)], [])
+            outcome = CheckResult([cannot_check("all queues", reason, remedy="")], [])
             head, *details = _format_result(args.what, outcome)
     show("\n".join([head, *details]))
     return outcome.level
@@ -159,7 +159,7 @@ def _run_check(args: Any) -> CheckResult:
             description = _explain_forbidden_file()
         if not description:
             return CheckResult([broker_problem(str(error), subject)], [])
-    return CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, subject, description, "postroom doctor")], [])
+    return CheckResult([cannot_check(subject, description)], [])
 
 
 def _subject(queues: list[str]) -> str:

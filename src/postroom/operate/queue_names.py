@@ -8,17 +8,27 @@ from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
 from postroom.core.queues.groups import declared_groups, expand_groups
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
-OVERDUE_REMEDY = "postroom worker to run them, or postroom cancel to delete one"
-
 
 def known_queues(broker: Broker) -> list[str]:
     """Returns the sorted names of the queues that the application declares or that exist in the broker."""
     return sorted({queue.name for queue in registry.queues()} | set(broker.queues()))
+
+
+def existing_figures(broker: Broker, queues: list[str]) -> dict[str, Figures]:
+    """Returns the figures of those of the queues that the broker has. Raises BrokerError if any cannot be read."""
+    figures_by_queue = {}
+    for queue, figures in broker.all_figures(queues).items():
+        if isinstance(figures, Figures):
+            figures_by_queue[queue] = figures
+        elif not isinstance(figures, MissingQueue):
+            raise figures
+    return figures_by_queue
 
 
 def known_queues_with(broker: Broker, queue: str) -> list[str]:

@@ -11,8 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.exception_text import describe_import_error
-from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem, with_cause
+from postroom.base.policy.checks import CheckState
+from postroom.base.problem import Problem, cannot_check, with_cause
 from postroom.base.settings import describe_app
 from postroom.brokers.questions import ReportQuestion
 from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
@@ -64,17 +64,7 @@ class AlertChecker:
         description = with_cause(
             "The check for problems has failed. No other alerts are sent until it works.", answer
         )
-        return Findings(
-            [
-                Problem(
-                    level=Level.UNKNOWN,
-                    state=CheckState.CANNOT_CHECK,
-                    subject=CHECKER_SUBJECT,
-                    what=description,
-                    remedy="postroom doctor",
-                )
-            ]
-        )
+        return Findings([cannot_check(CHECKER_SUBJECT, description)])
 
     def close(self) -> None:
         self._process.close()

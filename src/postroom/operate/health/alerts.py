@@ -21,14 +21,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem, with_cause
 from postroom.base.system.threads import in_background
-from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.message import new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import TypedStream
 from postroom.errors import PostroomError
@@ -83,7 +82,7 @@ class AlertSender:
     """Competes with the other consumers to be the leader, and checks for problems and sends alerts while it is."""
 
     def __init__(self, broker: Broker, url: str) -> None:
-        self._broker = broker
+        self._stream = TypedStream(broker, ALERTS_STREAM, AlertRecord)
         self._url = url
         self._name = new_id()
         self._checker = AlertChecker()
@@ -160,9 +159,7 @@ class AlertSender:
             self._host_lock.release()
 
     def _read_newest_record(self) -> None:
-        record = TypedStream(self._broker, ALERTS_STREAM, AlertRecord).latest()
-        if record is None:
-            record = AlertRecord(number=0, at=0.0, incidents={})
+        record = self._stream.latest() or AlertRecord(number=0, at=0.0, incidents={})
         if record.at != self._newest_record.at:
             self._newest_record_read_at = time.monotonic()
         self._newest_record = record
@@ -203,9 +200,7 @@ class AlertSender:
             open=self._incidents,
             delivery_error=self._delivery_error,
         )
-        self._broker.publish(
-            ALERTS_STREAM, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, WRITE_TIMEOUT
-        )
+        self._stream.append(record, WRITE_TIMEOUT)
 
     def _may_send_alone(self) -> bool:
         """Returns whether this consumer sends alerts while the stream cannot be used. The leader does; another

@@ -33,11 +33,6 @@ class Amount(Struct, frozen=True, gc=False):
     def is_unknown(self) -> bool:
         return self.has_gaps and not self.most
 
-    @property
-    def rank(self) -> tuple[float, bool]:
-        """A sort key that puts the largest amount first, by the middle of its bounds, and unknown ones before 0."""
-        return -(self.least + self.most), not self.has_gaps
-
     def combine(self, other: "Amount", function: Callable[[Iterable[float]], float]) -> "Amount":
         least = function((self.least, other.least))
         most = function((self.most, other.most))
@@ -73,9 +68,10 @@ class QueueCost(Struct, frozen=True, gc=False):
         )
 
     def get_rank(self, figure: str) -> tuple[float, bool]:
-        """Returns the sort key for one of ``COST_LABELS``."""
+        """Returns a sort key for one of ``COST_LABELS``. It puts the largest amount first, by the middle of its
+        bounds, and unknown ones before 0."""
         amount: Amount = getattr(self, figure)
-        return amount.rank
+        return -(amount.least + amount.most), not amount.has_gaps
 
     def format(self) -> list[str]:
         """Returns the figures in the order of ``COST_LABELS``."""

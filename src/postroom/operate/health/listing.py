@@ -111,7 +111,7 @@ class ListedQueue(Struct):
     @property
     def paused_by_key(self) -> int:
         """How many events wait because their key is paused."""
-        return _count_paused_by_key(self.reports)
+        return max((report.keys.paused for report in self.reports if report.keys), default=0)
 
     @property
     def retrying_in_consumers(self) -> int:
@@ -302,8 +302,11 @@ def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: li
     if figures.delayed is not None and figures.delayed < count_postponed(reports):
         share = figures.delayed / count_postponed(reports)
         reports = [_scale_postponed(report, share) for report in reports]
-    figures = _correct_for_paused_keys(figures, reports)
-    return ListedQueue(queue, figures, reports=reports)
+    state = ListedQueue(queue, figures, reports=reports)
+    if state.paused_by_key and figures.oldest is not None:  # The age must ignore the events of paused keys.
+        oldest = _cap_age(figures.oldest, reports) if figures.ready > state.paused_by_key else None
+        state.figures = structs.replace(figures, oldest=oldest)
+    return state
 
 
 def _correct_for_held_lines(figures: Figures, reports: list[ConsumerReport]) -> Figures:
@@ -326,20 +329,6 @@ def _correct_for_events_not_due(figures: Figures, reports: list[ConsumerReport])
     if ready and figures.oldest is not None:
         oldest = _cap_age(figures.oldest, reports)
     return structs.replace(figures, ready=ready, delayed=(figures.delayed or 0) + debounced, oldest=oldest)
-
-
-def _count_paused_by_key(reports: list[ConsumerReport]) -> int:
-    return max((report.keys.paused for report in reports if report.keys), default=0)
-
-
-def _correct_for_paused_keys(figures: Figures, reports: list[ConsumerReport]) -> Figures:
-    """Corrects the age of the oldest event, so that it ignores the events of paused keys."""
-    paused = _count_paused_by_key(reports)
-    if not paused or figures.oldest is None:
-        return figures
-    if figures.ready <= paused:
-        return structs.replace(figures, oldest=None)
-    return structs.replace(figures, oldest=_cap_age(figures.oldest, reports))
 
 
 def _cap_age(age: float, reports: list[ConsumerReport]) -> float:

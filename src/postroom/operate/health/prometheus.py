@@ -9,7 +9,7 @@ from itertools import accumulate
 from typing import Final
 
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import Problem, cannot_check
 from postroom.base.text.printable import safe
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -75,13 +75,9 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
 def incomplete_text(up: bool, outboxes: list[OutboxState]) -> str:
     """Returns what is served if ``prometheus_text`` takes too long. ``up`` says whether the broker answers."""
     if up:
-        problem = Problem(
-            level=Level.UNKNOWN, state=CheckState.CANNOT_CHECK, subject="metrics", what="Reading them timed out."
-        )
+        problem = cannot_check("metrics", "Reading them timed out.", remedy="")
     else:
-        problem = Problem(
-            level=Level.CRITICAL, state=CheckState.NO_BROKER, subject="broker", what="The broker is not responding."
-        )
+        problem = Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", "The broker is not responding.")
     return "".join([format_broker_up(up=up), format_problems([problem]), *_format_outboxes(outboxes)])
 
 

@@ -5,8 +5,8 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.formatting import pluralize
-from postroom.base.policy.checks import CheckState, CheckThresholds, Level
-from postroom.base.problem import Problem
+from postroom.base.policy.checks import CheckState, CheckThresholds
+from postroom.base.problem import Problem, cannot_check
 from postroom.base.state_table import STATES
 from postroom.brokers.base import Broker
 from postroom.core.queues.roles import owning_queue
@@ -52,15 +52,7 @@ def check_queues(broker: Broker, check_name: str, queues: list[str], get_thresho
             result.measures += _collect_measures(check_name, state, thresholds)
     if not result.statuses:
         description = "There are no queues to check. The application declares none, and the broker has none."
-        result.statuses.append(
-            Problem(
-                level=Level.UNKNOWN,
-                state=CheckState.CANNOT_CHECK,
-                subject="no queues",
-                what=description,
-                remedy="postroom queues",
-            )
-        )
+        result.statuses.append(cannot_check("no queues", description, remedy="postroom queues"))
     return result
 
 

@@ -17,7 +17,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.core.queues import registry
 from postroom.errors import BrokerError
-from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue, known_queues, require_queue
+from postroom.operate.queue_names import describe_overdue, known_queues, require_queue
 
 from .check_texts import describe_state, with_failing_key
 from .listing import ListedQueue, QueueListing, list_queues_in_broker
@@ -71,43 +71,26 @@ def level_without_worker(state: ListedQueue) -> Level:
 
 def overdue_problem(queue: str, count: int) -> Problem:
     """Returns the warning that ``count`` delayed events came due while their queue did not exist."""
-    return Problem(
-        level=Level.WARNING,
-        state=CheckState.NO_QUEUE,
-        subject=queue,
-        what=describe_overdue(count),
-        remedy=OVERDUE_REMEDY,
-        queue=queue,
-        count=count,
-    )
+    remedy = "postroom worker to run them, or postroom cancel to delete one"
+    return Problem.of_queue(queue, Level.WARNING, CheckState.NO_QUEUE, describe_overdue(count), remedy, count=count)
 
 
 def judge_queue(state: ListedQueue, thresholds: CheckThresholds) -> list[Problem]:
     """Returns the problems that a queue's figures and reports show, the worst first, without their causes."""
     if state.error is not None:
         return [
-            Problem(
+            Problem.of_queue(
+                state.queue,
                 level=Level.UNKNOWN,
                 state=CheckState.NO_FIGURES,
-                subject=state.queue,
                 what=with_cause("The queue cannot be checked.", state.error),
                 remedy="postroom doctor",
-                queue=state.queue,
             )
         ]
     if state.figures is None:
         description = "The queue does not exist in the broker. No worker is running for it."
         command = f"postroom worker {state.queue}"
-        return [
-            Problem(
-                level=Level.CRITICAL,
-                state=CheckState.NO_QUEUE,
-                subject=state.queue,
-                what=description,
-                remedy=command,
-                queue=state.queue,
-            )
-        ]
+        return [Problem.of_queue(state.queue, Level.CRITICAL, CheckState.NO_QUEUE, description, command)]
     return [_make_problem(state, judgement, thresholds) for judgement in checks.judge(state.observation, thresholds)]
 
 
@@ -126,15 +109,7 @@ def _make_problem(state: ListedQueue, judgement: Judgement, thresholds: CheckThr
     if state.waiting_flows and not is_dead:
         description += f" {count_with_verb(state.waiting_flows, 'flow')} waiting."
     count = observation.dead if is_dead else backlog(observation.ready, state.reports)
-    problem = Problem(
-        level=judgement.level,
-        state=judgement.state,
-        subject=state.queue,
-        what=description,
-        remedy=command,
-        queue=state.queue,
-        count=count,
-    )
+    problem = Problem.of_queue(state.queue, judgement.level, judgement.state, description, command, count=count)
     if judgement.state is CheckState.FAILING:
         problem = with_failing_key(problem, find_failing_key(state.failures))
     if is_dead or judgement.state is CheckState.FAILING:

@@ -3,6 +3,7 @@
 import http.client
 import json
 from collections.abc import Iterator
+from contextlib import closing
 
 from msgspec import Struct
 
@@ -79,51 +80,33 @@ def check_live_servers(addresses: list[tuple[str, int]]) -> CheckResult:
     result = CheckResult(statuses=[], measures=[])
     total_clients = 0
     for host, port in addresses:
-        subject = f"live server {host}:{port}"
-        connection = http.client.HTTPConnection(host, port, timeout=REPORT_TIMEOUT)
-        try:
+        status, client_count = _check_live_server(host, port)
+        result.statuses.append(status)
+        if client_count is not None:
+            result.measures.append(Measure(f"{host}:{port} clients", client_count))
+            total_clients += client_count
+    result.fine = pluralize(total_clients, "client")
+    return result
+
+
+def _check_live_server(host: str, port: int) -> tuple[Problem, int | None]:
+    """Returns a live server's status, and its number of clients if it answers."""
+    subject = f"live server {host}:{port}"
+    try:
+        with closing(http.client.HTTPConnection(host, port, timeout=REPORT_TIMEOUT)) as connection:
             connection.request("GET", "/live/health")
             response = connection.getresponse()
             client_count = int(json.loads(response.read())["clients"])
-        except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
-            description = with_cause(
-                "No live server (postroom live) answers at this address.", str(error) or type(error).__name__
-            )
-            result.statuses.append(
-                Problem(
-                    level=Level.CRITICAL,
-                    state=CheckState.NO_LIVE_SERVER,
-                    subject=subject,
-                    what=description,
-                    remedy="postroom live",
-                )
-            )
-            continue
-        finally:
-            connection.close()
-        if response.status == http.HTTPStatus.SERVICE_UNAVAILABLE:
-            description = (
-                "The live server has lost its connection to the broker. Open pages do not update until it reconnects."
-            )
-            result.statuses.append(
-                Problem(
-                    level=Level.CRITICAL,
-                    state=CheckState.NO_BROKER,
-                    subject=subject,
-                    what=description,
-                    remedy="postroom doctor",
-                )
-            )
-        else:
-            result.statuses.append(
-                Problem(
-                    level=Level.OK, state=CheckState.FINE, subject=subject, what=pluralize(client_count, "client")
-                )
-            )
-        result.measures.append(Measure(f"{host}:{port} clients", client_count))
-        total_clients += client_count
-    result.fine = pluralize(total_clients, "client")
-    return result
+    except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
+        cause = str(error) or type(error).__name__
+        description = with_cause("No live server (postroom live) answers at this address.", cause)
+        return Problem(Level.CRITICAL, CheckState.NO_LIVE_SERVER, subject, description, "postroom live"), None
+    if response.status == http.HTTPStatus.SERVICE_UNAVAILABLE:
+        description = (
+            "The live server has lost its connection to the broker. Open pages do not update until it reconnects."
+        )
+        return Problem(Level.CRITICAL, CheckState.NO_BROKER, subject, description, "postroom doctor"), client_count
+    return Problem(Level.OK, CheckState.FINE, subject, pluralize(client_count, "client")), client_count
 
 
 def _judge_outbox(outbox: OutboxState, queues: list[str], thresholds: tuple[float, float]) -> Iterator[Problem]:
@@ -147,22 +130,12 @@ def _judge_outbox(outbox: OutboxState, queues: list[str], thresholds: tuple[floa
         yield _judge_outbox_backlog(outbox, backlog, thresholds)
     if not backlogs:
         judgement = checks.judge_outbox(None, outbox.relays, thresholds)
-        if judgement.level is Level.OK:
-            yield Problem(
-                level=judgement.level,
-                state=judgement.state,
-                subject=subject,
-                what=f"The outbox is empty{_describe_relays(outbox.relays)}.",
-            )
-        else:
+        description = f"The outbox is empty{_describe_relays(outbox.relays)}."
+        command = ""
+        if judgement.level is not Level.OK:
             description = f"{NO_RELAY} The outbox is empty now. Start a worker, which includes a relay."
-            yield Problem(
-                level=judgement.level,
-                state=judgement.state,
-                subject=subject,
-                what=description,
-                remedy="postroom worker",
-            )
+            command = "postroom worker"
+        yield Problem(judgement.level, judgement.state, subject, description, command)
 
 
 def _judge_outbox_backlog(outbox: OutboxState, backlog: OutboxBacklog, thresholds: tuple[float, float]) -> Problem:

@@ -13,6 +13,8 @@ from postroom.base.problem import BACKLOGS, Problem, with_errors
 from postroom.operate.health.check_texts import NO_ANSWER, RESUME_ALL_REMEDY, describe_waiting
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY
 
+from .failures import FAILURE_STATES
+
 SEVERAL_QUEUES: Final = "several queues"
 """The subject of a combined problem. It names no queue, so that it stays the same while queues come and go."""
 MANY_QUEUES: Final = 10
@@ -20,9 +22,6 @@ MANY_QUEUES: Final = 10
 
 _WORKER_STATES: Final = frozenset({CheckState.NO_ANSWER, CheckState.STARTING, CheckState.STOPPING})
 _STATES_COMBINED_BY_TEXT: Final = frozenset({CheckState.NOT_CONSUMING, CheckState.NO_FIGURES})
-_STATES_COMBINED_BY_ERROR: Final = frozenset(
-    {CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN}
-)
 _STATES_COMBINED_IF_MANY: Final = frozenset(
     {
         CheckState.STUCK,
@@ -98,7 +97,7 @@ def _identify_cause(problem: Problem) -> _SharedCause | None:
         return _SharedCause(state)
     if state in _STATES_COMBINED_BY_TEXT:
         return _SharedCause(state, problem.what)
-    if state in _STATES_COMBINED_BY_ERROR and problem.error:
+    if state in FAILURE_STATES and problem.error:
         return _SharedCause(state, subject=f"queues with {without_details(problem.error)}", min_queues=MANY_QUEUES)
     if state in BACKLOGS and not problem.private:  # A key that floods a queue is a cause of its own.
         return _SharedCause("backlog", min_queues=MANY_QUEUES)

@@ -48,14 +48,8 @@ def _make_unused_limits_problem(queue: str, controls: Sequence[Control]) -> Prob
         f"The queue ignores {_format_control_count(controls, 'run-time setting')}. Its keys are declared differently"
         " now. Set the limits or pauses again for the new keys, and remove the unused ones."
     )
-    return Problem(
-        level=Level.WARNING,
-        state=CheckState.UNUSED_LIMITS,
-        subject=queue,
-        what=description,
-        remedy=f"postroom limits {queue}",
-        queue=queue,
-        count=len(controls),
+    return Problem.of_queue(
+        queue, Level.WARNING, CheckState.UNUSED_LIMITS, description, f"postroom limits {queue}", count=len(controls)
     )
 
 
@@ -70,13 +64,12 @@ def _find_old_pause(broker: Broker, pauses: Sequence[Control], waiting_events: i
     description = f"One {noun} was paused {describe_duration(age)} ago{_describe_author(broker, oldest_pause)}."
     if len(pauses) > 1:
         description += f" The queue has {_format_control_count(pauses, f'paused {noun}')}."
-    problem = Problem(
+    problem = Problem.of_queue(
+        queue,
         level=Level.WARNING,
         state=CheckState.OLD_KEY_PAUSE,
-        subject=queue,
         what=f"{description} {describe_waiting(waiting_events)}",
         remedy=f"postroom limits {queue}",
-        queue=queue,
         count=waiting_events,
         since=oldest_pause.changed_at,
     )

@@ -108,13 +108,12 @@ def find_frequent_failures(state: ListedQueue) -> Iterator[Problem]:
     if failing_key:
         description += f" One {key_noun(state.queue)} has all the failures. Others have succeeded recently."
     figures = state.figures_or_empty
-    problem = Problem(
+    problem = Problem.of_queue(
+        state.queue,
         level=Level.WARNING,
         state=CheckState.OFTEN_FAILING,
-        subject=state.queue,
         what=description,
         remedy=failures_command(state.queue, figures.dead, figures.delayed),
-        queue=state.queue,
         count=attempts.failed,
         quiet=attempts.quiet,
     )
@@ -129,13 +128,12 @@ def find_outage(state: ListedQueue) -> Iterator[Problem]:
     seconds = (outage.outage_seconds or 0.0) + outage.quiet
     jobs = f"Jobs for {safe(outage.name)}" if outage.name else "Jobs"
     figures = state.figures_or_empty
-    problem = Problem(
+    problem = Problem.of_queue(
+        state.queue,
         level=Level.CRITICAL if (outage.outage_seconds or 0.0) >= LONG_OUTAGE else Level.WARNING,
         state=CheckState.RETRYING,
-        subject=state.queue,
         what=f"{jobs} are waiting for an outside service. It has accepted none for {describe_duration(seconds)}.",
         remedy=f"postroom peek {state.queue} --delayed",
-        queue=state.queue,
         count=figures.ready + (figures.delayed or 0),
         since=time.time() - seconds,
     )
@@ -157,15 +155,8 @@ def find_endless_retries(state: ListedQueue) -> Iterator[Problem]:
     )
     command = f"postroom peek {queue} --delayed"
     common_traits = (("name", worst_job.name),) if has_own_name else ()
-    problem = Problem(
-        level=Level.WARNING,
-        state=CheckState.RETRYING,
-        subject=queue,
-        what=description,
-        remedy=command,
-        queue=queue,
-        count=worst_job.count,
-        common=common_traits,
+    problem = Problem.of_queue(
+        queue, Level.WARNING, CheckState.RETRYING, description, command, count=worst_job.count, common=common_traits
     )
     yield with_errors(problem, {retries.reason: retries.count for retries in jobs})
 
@@ -187,13 +178,12 @@ def find_caught_step_failures(
         "Those flows caught the error and continued, so the step's work may be missing."
     )
     command = f"postroom search --queue {queue} --outcome failed"
-    yield Problem(
+    yield Problem.of_queue(
+        queue,
         level=Level.WARNING,
         state=CheckState.OFTEN_FAILING,
-        subject=queue,
         what=description,
         remedy=command,
-        queue=queue,
         count=failure_count,
         common=(("step", step),),
     )
@@ -237,13 +227,6 @@ def find_expiries(state: ListedQueue) -> Iterator[Problem]:
     description += " Expired jobs are not retried, so enqueue again those that you still need."
     command = f"postroom search --queue {queue} --outcome dropped"
     common_traits = (("name", name),) if name else ()
-    yield Problem(
-        level=Level.WARNING,
-        state=CheckState.DROPPED,
-        subject=queue,
-        what=description,
-        remedy=command,
-        queue=queue,
-        count=count,
-        common=common_traits,
+    yield Problem.of_queue(
+        queue, Level.WARNING, CheckState.DROPPED, description, command, count=count, common=common_traits
     )

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
-from postroom.base.problem import BACKLOGS, Problem, broker_problem, headline, with_cause
+from postroom.base.problem import BACKLOGS, Problem, broker_problem, cannot_check, headline, with_cause
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -141,12 +141,11 @@ class ProblemFinder:
         states = self._select_queues(listing)
         problems: list[Problem] = []
         if listing.report_error:
-            subject = queue_state.ALL_CONSUMERS
             problems.append(
                 Problem(
                     level=Level.CRITICAL,
                     state=CheckState.NO_ANSWER,
-                    subject=subject,
+                    subject=queue_state.ALL_CONSUMERS,
                     what=with_cause("The workers cannot be asked for their status.", listing.report_error),
                     remedy="postroom doctor",
                 )
@@ -162,7 +161,7 @@ class ProblemFinder:
             problems += find_control_problems(self._broker, states)
         pauses: dict[str, AuditEntry] = {}
         with _report_read_error("audit log", problems):
-            if paused_queues := [name for name, state in states.items() if _is_paused(state)]:
+            if paused_queues := [name for name, state in states.items() if state.figures_or_empty.paused]:
                 pauses = latest_pauses(self._broker, [ALL_QUEUES, *paused_queues])
         broken_schedules = {problem.subject for problem in problems if problem.state is CheckState.SCHEDULE_BROKEN}
         get_thresholds = self._get_thresholds or queue_state.declared_thresholds()
@@ -236,7 +235,7 @@ class ProblemFinder:
                 states[state.queue] = state
         unasked_queues = []
         for queue, state in states.items():
-            if queue in assignments and not (state.asked or state.error or _is_paused(state)):
+            if queue in assignments and not (state.asked or state.error or state.figures_or_empty.paused):
                 unasked_queues.append(queue)
         if unasked_queues and not listing.report_error:
             fresh_states = list_queues_in_broker(self._broker, unasked_queues, starting=unasked_queues).queues
@@ -292,10 +291,6 @@ class ProblemFinder:
         return [*problems, *queues.find_cut_offs(state, self._recent_metrics.cut_offs(queue))]
 
 
-def _is_paused(state: ListedQueue) -> bool:
-    return state.figures is not None and state.figures.paused
-
-
 class _CachedValue(Generic[T]):
     """Keeps the result of an expensive read for ``max_age`` seconds."""
 
@@ -323,12 +318,4 @@ def _report_read_error(source: str, problems: list[Problem]) -> Iterator[None]:
         description = with_cause(
             f"Postroom could not check the {source}. Some problems may go unnoticed.", first_line(str(error))
         )
-        problems.append(
-            Problem(
-                level=Level.UNKNOWN,
-                state=CheckState.CANNOT_CHECK,
-                subject=source,
-                what=description,
-                remedy="postroom doctor",
-            )
-        )
+        problems.append(cannot_check(source, description))

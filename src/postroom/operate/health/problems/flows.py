@@ -68,13 +68,12 @@ def _find_in_queue(queue: str, flow_rows: FlowRows) -> Iterator[Problem]:
     younger_count = len(ages_by_kind[worst_kind]) - overdue_count
     if younger_count:
         description += f" {younger_count:,} more began to wait for it later."
-    yield Problem(
+    yield Problem.of_queue(
+        queue,
         level=Level.WARNING,
         state=CheckState.FLOWS_WAITING,
-        subject=queue,
         what=description,
         remedy=f"postroom flows {queue}",
-        queue=queue,
         count=overdue_count,
         since=now - longest_wait,
     )

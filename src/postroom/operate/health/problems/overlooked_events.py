@@ -53,12 +53,4 @@ def _make_problem(state: ListedQueue) -> Problem:
         f" The broker has {pluralize(count, 'job')} ready. Restart the workers, so that they read the queue again."
     )
     level = level_without_worker(state)
-    return Problem(
-        level=level,
-        state=CheckState.STUCK,
-        subject=state.queue,
-        what=description,
-        remedy="postroom help stuck",
-        queue=state.queue,
-        count=count,
-    )
+    return Problem.of_queue(state.queue, level, CheckState.STUCK, description, "postroom help stuck", count=count)

@@ -303,13 +303,12 @@ def find_slowdown(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Pro
     mean_duration, _ = pooled_capacity(state.reports)
     slowdown = find_severe_slowdown(minutes, mean_duration, time.time())
     if slowdown:
-        yield Problem(
+        yield Problem.of_queue(
+            state.queue,
             level=Level.WARNING,
             state=CheckState.SLOW,
-            subject=state.queue,
             what=_describe_slowdown(slowdown),
             remedy=f"postroom running {state.queue}",
-            queue=state.queue,
             since=slowdown.since,
             common=_release_trait(slowdown),
         )
@@ -356,13 +355,12 @@ def find_cut_offs(state: ListedQueue, recorded_cut_offs: Sequence[cut_offs.CutOf
         f" The grace period is only {describe_duration(last_cut_off.grace)},"
         f" and the longest run had taken {describe_duration(longest_run)}. Set --grace to {advised_grace}."
     )
-    yield Problem(
+    yield Problem.of_queue(
+        state.queue,
         level=Level.WARNING,
         state=CheckState.CUT_OFF,
-        subject=state.queue,
         what=description,
         remedy=f"postroom running {state.queue}",
-        queue=state.queue,
         count=len(repeated_cut_offs),
         since=first_cut_off.at,
     )

@@ -96,14 +96,8 @@ def _check_declared_schedule(state: ListedQueue, schedule: str, snapshot: Schedu
         command = f"postroom peek {queue} --delayed"
         if latest_failure.fate == "buried":
             command = f"postroom dead list {queue}"
-        problem = Problem(
-            level=Level.CRITICAL,
-            state=CheckState.SCHEDULE_BROKEN,
-            subject=queue,
-            what=description,
-            remedy=command,
-            queue=queue,
-            count=attempts,
+        problem = Problem.of_queue(
+            queue, Level.CRITICAL, CheckState.SCHEDULE_BROKEN, description, command, count=attempts
         )
         yield with_errors(problem, sum_recent_attempts(reports).errors)
         return
