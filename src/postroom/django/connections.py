@@ -41,6 +41,7 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from postroom.base.databases import drivers
+from postroom.base.databases.connections import IDLE
 from postroom.base.system.idle_threads import ShrinkingThreadPool
 from postroom.base.wire.event import Event
 from postroom.extend import ConsumeMiddleware, Handler, StatementScope, StatementWatch
@@ -49,8 +50,6 @@ from . import idle_connections, persistent_connections
 from .closing import close_if_obsolete, close_or_warn
 from .uncommitted_writes import IN_TRANSACTION, has_uncommitted_writes, refuse_uncommitted_writes
 from .wrapper_state import WrapperState
-
-_IDLE: Final = 0  # libpq's PQTRANS_IDLE
 
 
 class FreshConnections(ConsumeMiddleware):
@@ -519,7 +518,7 @@ def _is_ready(database: Any, succeeded: bool) -> bool:
         if not database.autocommit:  # the setting AUTOCOMMIT is off, and the handler has not committed
             database.rollback()
         if database.vendor == "postgresql":
-            idle = driver.info.transaction_status == _IDLE
+            idle = driver.info.transaction_status == IDLE
         elif database.vendor == "sqlite":
             idle = not driver.in_transaction
         else:  # PyMySQL has this attribute. Other drivers do not tell

@@ -11,8 +11,7 @@ from postroom.base.text.guesses import command_hint, wrong_flag_message
 from postroom.cli.main import command_list, main
 from postroom.cli.verbs import VERBS, by_manage
 from postroom.django.management.commands import process_queue
-from postroom.django.management.in_process import in_process_verb
-from postroom.django.management.options import add_skip_checks
+from postroom.django.management.options import add_skip_checks, in_process_verb
 from postroom.django.management.reexec import replace_process
 
 PROJECT_OPTIONS = ("settings", "pythonpath", "configuration")  # django-configurations adds the last one.

@@ -9,8 +9,7 @@ from postroom.cli import purge_queue
 from postroom.cli.errors import UsageError
 from postroom.cli.main import add_broker_argument
 from postroom.cli.verbs import typed
-from postroom.django.management.in_process import in_process_verb
-from postroom.django.management.options import add_skip_checks
+from postroom.django.management.options import add_skip_checks, in_process_verb
 from postroom.errors import PostroomError
 
 
