@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from typing import Any, TypeVar, cast
 
-from postroom.base.system.libraries import imported
+from postroom.base.system.libraries import is_instance
 from postroom.errors import PostroomError
 
 from .dashboard import Dashboard
@@ -98,9 +98,9 @@ def _validate_prefix(prefix: str) -> str:
 def _mount(app: Any, routes: Sequence[HttpRoute]) -> Any:
     if not callable(user := routes[0].user):
         raise PostroomError(f"user must be a function that returns the request's user, not {type(user).__name__}")
-    if _is_instance(app, "starlette.routing", "Router") or not callable(app):
+    if is_instance(app, "starlette.routing", "Router") or not callable(app):
         raise PostroomError(f"mount in the application itself, not in its {type(app).__name__}")
-    if _is_instance(app, "flask", "Flask"):
+    if is_instance(app, "flask", "Flask"):
         from .flask import add_to_flask
 
         return add_to_flask(app, routes)
@@ -113,8 +113,3 @@ def _mount(app: Any, routes: Sequence[HttpRoute]) -> Any:
     from .wsgi import add_to_wsgi
 
     return add_to_wsgi(app, routes)
-
-
-def _is_instance(app: object, module: str, name: str) -> bool:
-    """Returns whether ``app`` is an instance of this class, without importing the class."""
-    return isinstance(app, getattr(imported(module), name, ()))

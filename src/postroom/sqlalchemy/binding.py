@@ -14,7 +14,7 @@ from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.databases.tables import OUTBOX
-from postroom.base.system.libraries import imported
+from postroom.base.system.libraries import is_instance
 from postroom.errors import SettingsError
 from postroom.extend import current, settings
 
@@ -24,6 +24,7 @@ from .writes import writes_of
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession  # they need greenlet, which is optional
 
+_ASYNCIO: Final = "sqlalchemy.ext.asyncio"
 _BLOCKING_DRIVERS: Final = {"postgresql": "psycopg", "sqlite": "pysqlite", "mysql": "pymysql", "mariadb": "pymysql"}
 _ONLY_ASYNCPG: Final = ("prepared_statement_cache_size", "statement_cache_size", "command_timeout", "async_fallback")
 _SAMPLE_WRITE: Final = insert(table(OUTBOX))
@@ -45,10 +46,11 @@ class Binding:
         self._for_outbox: dict[Engine, Engine] = {}
         self.has_warned_of_app = False
         for source in sources:
-            is_async = _is_async(source, "AsyncEngine", "async_sessionmaker", "async_scoped_session") or (
+            is_async = is_instance(source, _ASYNCIO, "AsyncEngine", "async_sessionmaker", "async_scoped_session") or (
                 isinstance(source, sessionmaker) and hasattr(source.class_, "sync_session_class")
             )
-            if not (is_async or isinstance(source, Engine | sessionmaker | scoped_session) or _is_flask(source)):
+            is_flask = is_instance(source, "flask_sqlalchemy", "SQLAlchemy")
+            if not (is_async or is_flask or isinstance(source, Engine | sessionmaker | scoped_session)):
                 raise SettingsError(
                     f"bind() does not accept {type(source).__name__}: pass an engine, a sessionmaker, a scoped"
                     " session or Flask-SQLAlchemy's db"
@@ -59,7 +61,7 @@ class Binding:
                 self._async = source
             else:
                 self._sync = source
-        self.flask_db: Any = self._sync if _is_flask(self._sync) else None
+        self.flask_db: Any = self._sync if is_instance(self._sync, "flask_sqlalchemy", "SQLAlchemy") else None
         """Flask-SQLAlchemy's extension object, or None."""
 
     @property
@@ -76,7 +78,7 @@ class Binding:
         if self._async is None:
             return None
         bind = _bind_of(self._async)
-        engine: AsyncEngine = bind.engine if _is_async(bind, "AsyncConnection") else bind
+        engine: AsyncEngine = bind.engine if is_instance(bind, _ASYNCIO, "AsyncConnection") else bind
         return engine
 
     @property
@@ -250,16 +252,6 @@ def binds_in(session: Session) -> Iterator[Engine | Connection]:
 
 def _dispose_too(engine: Engine, process: int, _: Engine) -> None:
     engine.dispose(close=process == os.getpid())
-
-
-def _is_async(source: object, *classes: str) -> bool:
-    module = imported("sqlalchemy.ext.asyncio")
-    return module is not None and isinstance(source, tuple(getattr(module, name) for name in classes))
-
-
-def _is_flask(source: object) -> bool:
-    module = imported("flask_sqlalchemy")
-    return module is not None and isinstance(source, module.SQLAlchemy)
 
 
 def _bind_of(source: Any) -> Any:

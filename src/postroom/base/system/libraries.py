@@ -20,6 +20,12 @@ def imported(name: str) -> Any:
         return module
 
 
+def is_instance(value: object, module: str, *classes: str) -> bool:
+    """Returns whether ``value`` has one of these classes of a library, without importing the library."""
+    library = imported(module)
+    return library is not None and isinstance(value, tuple(getattr(library, name) for name in classes))
+
+
 def is_library(path: str) -> bool:
     """Returns whether this file or folder belongs to Python or to an installed library."""
     return path.startswith(_STANDARD_LIBRARY) or "site-packages" in path or "dist-packages" in path

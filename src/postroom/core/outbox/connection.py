@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from postroom.base.databases.connections import ConnectionTarget, Execute, is_in_transaction, row_count
 from postroom.base.databases.dialect import OWN_STATEMENT, SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
-from postroom.base.system.libraries import imported
+from postroom.base.system.libraries import is_instance
 from postroom.base.wire.message import Message
 from postroom.core.runtime.database import UncommittedPublish
 from postroom.core.runtime.runtime import current
@@ -97,13 +97,13 @@ def join_transaction(connection: Any, act: Callable[[Transaction], T]) -> T:
 async def ajoin(connection: Any, act: Callable[[Transaction], T]) -> T:
     """Calls ``act`` like ``join_transaction``, but on another thread, and also takes async connections. The
     statements run in the calling task."""
-    if _is_instance(connection, "asyncpg", "Connection"):
+    if is_instance(connection, "asyncpg", "Connection"):
         return await _lend(_async_driver_transaction(connection), partial(_execute_on_asyncpg, connection), act)
-    if _is_instance(connection, "psycopg", "AsyncConnection"):
+    if is_instance(connection, "psycopg", "AsyncConnection"):
         return await _lend(_async_driver_transaction(connection), partial(_execute_on_psycopg, connection), act)
-    if _is_instance(connection, "sqlalchemy.ext.asyncio", "async_scoped_session"):
+    if is_instance(connection, "sqlalchemy.ext.asyncio", "async_scoped_session"):
         connection = connection()
-    if _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
+    if is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
         result: T = await connection.run_sync(join_transaction, act)
         return result
     transaction = _sqlalchemy_transaction(connection) or _driver_transaction(connection)
@@ -119,9 +119,9 @@ def is_async(connection: Any) -> bool:
     """Returns whether this is an async connection or session of SQLAlchemy, asyncpg or psycopg, which needs
     ``ajoin``."""
     return (
-        _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session", "AsyncConnection")
-        or _is_instance(connection, "asyncpg", "Connection")
-        or _is_instance(connection, "psycopg", "AsyncConnection")
+        is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session", "AsyncConnection")
+        or is_instance(connection, "asyncpg", "Connection")
+        or is_instance(connection, "psycopg", "AsyncConnection")
     )
 
 
@@ -157,12 +157,6 @@ def _writing(transaction: Transaction) -> Iterator[None]:
             ) from error
         raise
     wake_after_commit(transaction)
-
-
-def _is_instance(connection: Any, module: str, *classes: str) -> bool:
-    # If the application has not imported a library, this is not one of its objects.
-    library = imported(module)
-    return library is not None and isinstance(connection, tuple(getattr(library, name) for name in classes))
 
 
 # Drivers
@@ -223,13 +217,13 @@ async def _execute_on_psycopg(connection: Any, statement: str, values: Sequence[
 
 
 def _sqlalchemy_transaction(session_or_connection: Any) -> Transaction | None:
-    if _is_instance(session_or_connection, "sqlalchemy.orm", "scoped_session"):
+    if is_instance(session_or_connection, "sqlalchemy.orm", "scoped_session"):
         session_or_connection = session_or_connection()
-    if _is_instance(session_or_connection, "sqlalchemy.orm", "Session"):
+    if is_instance(session_or_connection, "sqlalchemy.orm", "Session"):
         database = current().database
         bind = None if database is None else database.bind_in(session_or_connection)
         connection = session_or_connection.connection(None if bind is None else {"bind": bind})
-    elif _is_instance(session_or_connection, "sqlalchemy", "Connection"):
+    elif is_instance(session_or_connection, "sqlalchemy", "Connection"):
         connection = session_or_connection
     else:
         return None
