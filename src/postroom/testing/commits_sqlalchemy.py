@@ -8,6 +8,7 @@ import asyncio
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
+from contextvars import copy_context
 from typing import Any, TypeVar
 
 from sqlalchemy import event
@@ -19,9 +20,8 @@ from postroom.core.outbox.rows import Transaction
 from postroom.core.runtime.handler_loop import HandlerLoop, awaiting
 from postroom.errors import PostroomError
 from postroom.sqlalchemy.binding import Binding
-from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit
+from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit, new_greenlet
 
-from .async_connection import call_with
 from .outbox_write import OutboxWrite, next_number
 
 T = TypeVar("T")
@@ -52,8 +52,7 @@ class SQLAlchemyWatcher:
                 getattr(connection, "after_real_commit", None)
             )
             for name in ("begin", "commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint"):
-                event.listen(connection, name, getattr(watched, name))
-                self._at_end.callback(event.remove, connection, name, getattr(watched, name))
+                self._listen(connection, name, getattr(watched, name))
         if all(engine.dialect is not connection.dialect for engine in self._engines):
             self._engines.append(connection.engine)
             self._listen(connection.engine, "handle_error", self._failed)
@@ -82,7 +81,7 @@ class SQLAlchemyWatcher:
                 "this test's database connection is async, so only its event loop can record what runs once: write "
                 "an async test, and await adrain()"
             )
-        return call_with(HandlerLoop(loop), act)
+        return _call_with(HandlerLoop(loop), act)
 
     def _listen(self, target: Any, name: str, listener: Any) -> None:
         event.listen(target, name, listener)
@@ -106,6 +105,21 @@ class SQLAlchemyWatcher:
         if (watched := self._connections.get(context.connection)) is not None:
             aborts = context.dialect.name == "postgresql" and isinstance(context.sqlalchemy_exception, DBAPIError)
             watched.failed(aborts=aborts)
+
+
+def _call_with(loop: HandlerLoop, act: Callable[[], T]) -> T:
+    """Calls ``act`` in a greenlet on this thread, and returns its result. Only what SQLAlchemy awaits runs on
+    ``loop``, so ``act`` may block, as in production."""
+    caller = new_greenlet(act)
+    caller.gr_context = copy_context()
+    passed: Any = caller.switch()
+    while not caller.dead:
+        future = loop.begin(lambda: passed, caller.gr_context.copy())  # noqa: B023
+        loop.wait(future)
+        error = future.exception()
+        passed = caller.switch(future.result()) if error is None else caller.throw(error)
+    result: T = passed
+    return result
 
 
 class _WatchedTransaction:

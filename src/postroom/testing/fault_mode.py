@@ -83,9 +83,8 @@ class Faults(ContextDecorator):
             raise PostroomError("faults are already simulated: leave the first `with faults(…)` before the next")
         self.dealt = FaultCounts(random.randrange(1_000_000) if self._seed is None else self._seed)
         self.dice = random.Random(self.dealt.seed)
-        self._tries: Counter[tuple[str, str, str]] = Counter()
+        self._tries: Counter[tuple[str, str, str, str | None]] = Counter()
         self.done: set[tuple[str, str]] = set()  # queue and id of each event that is done
-        self._tried_steps: set[tuple[str, str, str]] = set()
         Faults.active = self
         return self.dealt
 
@@ -106,24 +105,14 @@ class Faults(ContextDecorator):
             raise TypeError("faults() decorates synchronous functions; in an async one use `with faults(…):`")
         return super().__call__(function)
 
-    def deal(self, fault: str, queue: str, events: Sequence[str]) -> bool:
-        """Returns, at random, whether the events of ``queue`` with these ids meet ``fault`` now, and counts it if so.
-        Returns False once the fault has been tried ``MAX_TRIES`` times on one of them."""
-        keys = [(fault, queue, event) for event in events]
-        if self._chances[fault] == 0 or any(self._tries[key] >= MAX_TRIES[fault] for key in keys):
+    def deal(self, fault: str, queue: str, events: Sequence[str], step: str | None = None) -> bool:
+        """Returns, at random, whether the events of ``queue`` with these ids, or one ``step`` of theirs, meet
+        ``fault`` now, and counts it if so. It is tried ``MAX_TRIES`` times on an event, and once on a step."""
+        keys = [(fault, queue, event, step) for event in events]
+        max_tries = MAX_TRIES[fault] if step is None else 1
+        if self._chances[fault] == 0 or any(self._tries[key] >= max_tries for key in keys):
             return False
         self._tries.update(keys)
-        return self._roll(fault)
-
-    def deal_to_step(self, queue: str, event: str, step: str) -> bool:
-        """Returns, at random, whether this step of an event crashes before its checkpoint, and counts it if so. Each
-        step is tried once."""
-        if self._chances["crashed"] == 0 or (queue, event, step) in self._tried_steps:
-            return False
-        self._tried_steps.add((queue, event, step))
-        return self._roll("crashed")
-
-    def _roll(self, fault: str) -> bool:
         if self.dice.random() >= self._chances[fault]:
             return False
         setattr(self.dealt, fault, getattr(self.dealt, fault) + 1)

@@ -72,7 +72,7 @@ class FaultyDrain(Drain):
             runtime.before_checkpoint = outer_hook
 
     def _maybe_crash_step(self, event: InFlightEvent, step: str) -> None:
-        if self.faults.deal_to_step(event.delivery.queue, event.delivery.message.id, step):
+        if self.faults.deal("crashed", event.delivery.queue, [event.delivery.message.id], step):
             self._has_step_crashed = True
             raise CrashedStep("the test simulates a crash before the step's checkpoint", after=0)
 
