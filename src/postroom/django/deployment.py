@@ -48,7 +48,6 @@ def _settings_variant() -> str:
 
 
 def _find_writable_folders() -> list[str]:
-    """Returns the folders in which the project writes: those of its SQLite databases, and MEDIA_ROOT."""
     databases = django_settings.DATABASES.values()
     files = [database["NAME"] for database in databases if database.get("ENGINE", "").endswith("sqlite3")]
     folders = [Path(file).absolute().parent for file in files if file and ":memory:" not in str(file)]

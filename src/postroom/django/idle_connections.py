@@ -308,7 +308,6 @@ def close_idle_for_test_runner(connection: Any, **kwargs: Any) -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Abandons the idle connections that a fork has inherited, and replaces the lock."""
     global _closing
     _closing = new_lock()
     while _idle:

@@ -48,7 +48,6 @@ def sees_payloads_by_default(user: Any, queue: str) -> bool:
 
 
 def _login_url() -> str:
-    """Returns the project's login URL, or the admin's if the project has none."""
     if not settings.is_overridden("LOGIN_URL"):
         try:
             resolve(settings.LOGIN_URL)

@@ -195,7 +195,6 @@ class Hub:
         return polled.union(self.clients.by_user)
 
     async def _watch(self) -> None:
-        """Checks ``broker_lost`` every second, until cancelled, and disconnects all clients while it is true."""
         while True:
             await asyncio.sleep(1.0)
             if self.broker_lost:

@@ -90,6 +90,5 @@ def execute(connection: Connection, statement: str, values: Sequence[Any], chang
 
 @lru_cache(500)
 def _convert_placeholders(statement: str, style: str) -> str:
-    """Replaces each ``%s`` with the placeholder of the driver's ``paramstyle``."""
     placeholder = _PLACEHOLDERS.get(style, "%s")
     return statement % tuple(placeholder.format(number + 1) for number in range(statement.count("%s")))

@@ -265,7 +265,6 @@ class Drain(InlineConsumer):
         return structs.replace(declaration, prefetch=1 if takes_turns else MAX_RUNS, batch_seconds=0.0, keys=rules)
 
     def _without_limits(self, queue: Queue[Any], rules: KeyRules) -> KeyRules:
-        """Returns the rules for the broker."""
         unique = rules.unique if self._only is None else {}
         is_by_unique_key = bool(unique) and rules.throttle is not None and rules.throttle.unique
         throttle = Throttle(unique=True) if is_by_unique_key else None

@@ -82,7 +82,6 @@ def _build_group_row(group: LetterGroup, user: Any) -> dict[str, Any]:
 
 
 def _format_group_reason(group: LetterGroup, *, with_payload: bool) -> str:
-    """Says why the latest job of a group has become a dead letter."""
     reason = group.latest.reason
     step = group.latest.step
     if step:

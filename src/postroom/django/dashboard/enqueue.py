@@ -129,7 +129,6 @@ class EnqueueForm:
         return f"the {self._signature.kind} cannot be enqueued: {problem}"
 
     def _enqueue(self) -> str:
-        """Enqueues the job and returns its id."""
         route = self._signature.route
         options = self._signature.options
         message = typed_message(route, self._read_payload(), options, self._original)

@@ -36,7 +36,6 @@ def build_key_rows(parts: Sequence[ListedQueue], user: Any) -> list[dict[str, An
 
 
 def _get_busiest_keys(queue: ListedQueue) -> Sequence[BusyKey]:
-    """Returns the busiest keys according to the first consumer that knows them and is not stopping."""
     for report in queue.reports:
         if report.keys and not report.stopping:
             return report.keys.busiest

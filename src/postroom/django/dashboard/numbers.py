@@ -92,7 +92,6 @@ def build_state_numbers(
 
 
 def _format_total(counts: CountsByQueue, prefix: str = "") -> str:
-    """Formats the sum of the counts, which is unknown if one of them is."""
     if None in counts.values():
         return UNKNOWN
     return prefix + format_count(sum(filter(None, counts.values())))

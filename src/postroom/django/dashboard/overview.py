@@ -104,7 +104,6 @@ def overview(request: HttpRequest) -> HttpResponse:
 
 
 def _filter_groups(groups: list[QueueGroup], search_text: str, job_group: str) -> list[QueueGroup]:
-    """Keeps the queues whose name contains the text, and which are declared with ``job_group`` if that is given."""
     matches = [group for group in groups if search_text.casefold() in group.name.casefold()]
     if not job_group:
         return matches

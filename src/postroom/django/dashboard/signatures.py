@@ -218,7 +218,6 @@ class JobSignature:
         return {**named_values, keywords_name: keywords}
 
     def _find_keywords_name(self) -> str:
-        """Returns the name of the parameter ``**kwargs``, or an empty string."""
         parameters = self._definition.parameters
         return next((parameter.name for parameter in parameters if parameter.kind is parameter.VAR_KEYWORD), "")
 
