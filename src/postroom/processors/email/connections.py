@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from email.errors import MessageError
 from email.utils import parseaddr
+from functools import partial
 from typing import Any, NamedTuple
 
 from django.core.mail import EmailMessage
@@ -131,6 +132,7 @@ class SmtpConnection(Connection):
         self._envelopes: list[list[str]] = []  # the recipients of each transaction for the current mail
         self._refusal_count = 0  # in the current transaction
         self._transaction_count = 0  # in the current session
+        self._reply_code = 0  # the latest one for the current mail
         self._confirmation = ""  # of the current mail
 
     @property
@@ -169,9 +171,10 @@ class SmtpConnection(Connection):
     def _send(self, mail: Mail) -> Receipt:
         """Raises smtplib's errors, unless these concern only single ones of several recipients."""
         self._envelopes = []
+        self._reply_code = 0
         self._confirmation = ""
         try:
-            with self._limit_refusals(), self._await_confirmation():
+            with self._wrapping("rcpt", self._limit_refusals), self._wrapping("getreply", self._await_confirmation):
                 recipients, refused = self._transmit(mail)
         except (
             smtplib.SMTPRecipientsRefused,
@@ -199,52 +202,36 @@ class SmtpConnection(Connection):
         return isinstance(error, smtplib.SMTPRecipientsRefused) and cause not in _SHARED_CAUSES
 
     @contextmanager
-    def _limit_refusals(self) -> Iterator[None]:
-        """Counts the recipients that the server refuses in the block. After ``MAX_REFUSALS_PER_MAIL``, the remaining
-        ones are deferred without asking the server, so that the accepted ones get the mail."""
-        client: Any = self._client
+    def _wrapping(self, method: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+        """Replaces a method of smtplib's client in the block. The wrapper's first argument is the original method."""
+        client = self._client
         if client is None:
             yield
             return
-        original_rcpt = client.rcpt
-
-        def rcpt(*args: Any, **kwargs: Any) -> tuple[int, bytes]:
-            if self._refusal_count >= MAX_REFUSALS_PER_MAIL:
-                return 452, b"4.5.3 Too many recipients were refused, so this one was not tried"
-            code, text = original_rcpt(*args, **kwargs)
-            if code >= 400 and code != 421:  # 421 is about the session.
-                self._refusal_count += 1
-            return code, text
-
-        client.rcpt = rcpt
+        setattr(client, method, partial(wrapper, getattr(client, method)))
         try:
             yield
         finally:
-            del client.rcpt
+            delattr(client, method)
 
-    @contextmanager
-    def _await_confirmation(self) -> Iterator[None]:
-        """Makes the block wait longer for the reply to the end of DATA, and raise NoReply if none comes."""
-        client: Any = self._client
-        if client is None:
-            yield
-            return
-        original_getreply = client.getreply
-        code = 0
+    def _limit_refusals(self, rcpt: Callable[..., tuple[int, bytes]], *args: Any, **kwargs: Any) -> tuple[int, bytes]:
+        """Counts the recipients that the server refuses. After ``MAX_REFUSALS_PER_MAIL``, the remaining ones are
+        deferred without asking the server, so that the accepted ones get the mail."""
+        if self._refusal_count >= MAX_REFUSALS_PER_MAIL:
+            return 452, b"4.5.3 Too many recipients were refused, so this one was not tried"
+        code, text = rcpt(*args, **kwargs)
+        if code >= 400 and code != 421:  # 421 is about the session.
+            self._refusal_count += 1
+        return code, text
 
-        def getreply() -> tuple[int, bytes]:
-            nonlocal code
-            is_after_content = code == 354  # That reply asks for the content.
-            code, text = _read_confirmation(client, original_getreply) if is_after_content else original_getreply()
-            if is_after_content:
-                self._confirmation = describe_confirmation(code, text)
-            return code, text
-
-        client.getreply = getreply
-        try:
-            yield
-        finally:
-            del client.getreply
+    def _await_confirmation(self, getreply: Callable[[], tuple[int, bytes]]) -> tuple[int, bytes]:
+        """Waits longer for the reply to the end of DATA than for others, and raises NoReply if none comes."""
+        if self._reply_code == 354:  # That reply has asked for the content.
+            self._reply_code, text = _read_confirmation(self._client, getreply)
+            self._confirmation = describe_confirmation(self._reply_code, text)
+        else:
+            self._reply_code, text = getreply()
+        return self._reply_code, text
 
     def _begin_transaction(self, recipients: list[str]) -> None:
         self._envelopes.append(recipients)
@@ -272,41 +259,27 @@ class CustomSmtpConnection(SmtpConnection):
 
     def _transmit(self, mail: Mail) -> tuple[list[str], list[str]]:
         message = QueuedMessage(mail)
+        refused: list[str] = []
+
+        def watch_envelope(sendmail: Any, from_addr: str, to_addrs: Any, *args: Any, **kwargs: Any) -> Any:
+            """Keeps to ``mail.only``, and records the refused recipients, because Django discards them."""
+            mailboxes = [to_addrs] if isinstance(to_addrs, str) else to_addrs
+            recipients = [parseaddr(mailbox)[1] for mailbox in mailboxes]
+            # A backend that redirects mails may have none of them.
+            recipients = [recipient for recipient in recipients if recipient in mail.only] or recipients
+            self._begin_transaction(recipients)
+            refusals = sendmail(from_addr, recipients, *args, **kwargs)
+            refused.extend(refusals)
+            return refusals
+
         try:
-            with self._watch_envelopes(mail.only) as refused:
+            with self._wrapping("sendmail", watch_envelope):
                 self._backend.send_messages([message])
         except _MALFORMED:
             _render(mail)  # This raises Bury if the mail is at fault, and not the backend.
             raise
         recipients = [recipient for envelope in self._envelopes for recipient in envelope]
         return recipients or message.recipients(), refused
-
-    @contextmanager
-    def _watch_envelopes(self, only: list[str]) -> Iterator[list[str]]:
-        """Records the recipients of the block's mails, and yields a list that gets the refused ones, because Django
-        discards them. If ``only`` is not empty, the mails go to no other recipient."""
-        client: Any = self._client
-        refused: list[str] = []
-        if client is None:
-            yield refused
-            return
-        original_sendmail = client.sendmail
-
-        def sendmail(from_addr: str, to_addrs: Any, *args: Any, **kwargs: Any) -> Any:
-            mailboxes = [to_addrs] if isinstance(to_addrs, str) else to_addrs
-            recipients = [parseaddr(mailbox)[1] for mailbox in mailboxes]
-            # A backend that redirects mails may have none of them.
-            recipients = [recipient for recipient in recipients if recipient in only] or recipients
-            self._begin_transaction(recipients)
-            refusals = original_sendmail(from_addr, recipients, *args, **kwargs)
-            refused.extend(refusals)
-            return refusals
-
-        client.sendmail = sendmail
-        try:
-            yield refused
-        finally:
-            del client.sendmail
 
 
 def _read_confirmation(client: Any, getreply: Callable[[], tuple[int, bytes]]) -> tuple[int, bytes]:
