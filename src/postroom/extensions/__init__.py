@@ -18,7 +18,7 @@ CATALOG: Final = (
     Builtin("once", f"{__name__}.once:Once", header=h.CANCELS),
     Builtin("results", f"{__name__}.results.outcomes:KeptResults"),
     Builtin("flows", f"{__name__}.flows.extension:Flows", header=h.STEP, stores_state=True),
-    Builtin("erased_results", f"{__name__}.erased_results:ErasedResults", stores_state=True),
+    Builtin("erased_results", f"{__name__}.flows.erasing:ErasedResults", stores_state=True),
     Builtin("schedules", f"{__name__}.schedules.write_through:WriteThrough", queue=SCHEDULES),
     Builtin("retention", f"{__name__}.retention:Retention", cleans=True),
 )

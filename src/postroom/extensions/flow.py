@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from msgspec import UNSET, UnsetType, structs
@@ -197,34 +197,17 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
         rules |= specification["retry_rules"] or {}
 
-        @cache
-        def definition() -> Definition:
-            retention = specification["keep_results"]
-            if retention is None:
-                retention = DEFAULT_RETENTION
-            steps = find_queue(steps_queue(name))
-            return Definition(
-                job=job,
-                steps=steps,
-                rules=rules,
-                using=self.using,
-                keep_results=retention,
-                timeout=specification["timeout"],
-                is_async=is_async,
-                arguments=arguments,
-            )
-
         def replay(call: Callable[..., Any], run: Any, event: Any) -> Any:
-            if may_contain_sets(definition().queue.codec.type):
+            if may_contain_sets(definition.queue.codec.type):
                 event = with_sorted_sets(event)
             args, kwargs = arguments.bind(event)
             return call((run, *args), kwargs)
 
         def consume(event: Any) -> Any:
-            return run_flow(definition(), partial(replay, declared_function.call_directly), event)
+            return run_flow(definition, partial(replay, declared_function.call_directly), event)
 
         async def consume_async(event: Any) -> Any:
-            return await run_async_flow(definition(), partial(replay, declared_function.call_async), event)
+            return await run_async_flow(definition, partial(replay, declared_function.call_async), event)
 
         handler: Any = consume_async if is_async else consume
         name_after(handler, target)
@@ -248,7 +231,18 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             declared_function, arguments, assignment.route, has_own_queue=True, is_periodic=is_periodic, is_flow=True
         )
         register(structs.replace(assignment, calls=job))
-        _declare_steps(for_executor, name, is_async=is_async, definition=definition)
+        retention = specification["keep_results"]
+        definition = Definition(
+            job=job,
+            steps=_queue_of_steps(assignment.queue),
+            rules=rules,
+            using=self.using,
+            keep_results=DEFAULT_RETENTION if retention is None else retention,
+            timeout=specification["timeout"],
+            is_async=is_async,
+            arguments=arguments,
+        )
+        _declare_steps(for_executor, definition)
         _declare_signals(specification, name)
         add_methods(job)
 
@@ -328,43 +322,45 @@ def _parameters(name: str, target: Callable[..., Any], is_periodic: bool) -> tup
     return SingleArgument(name, after_run), payload
 
 
-def _declare_steps(
-    specification: Specification, name: str, is_async: bool, definition: Callable[[], Definition]
-) -> None:
-    """Declares the queue and the handler for a flow's parallel steps."""
-    queue = find_queue(name)
+def _queue_of_steps(queue: Queue[Any]) -> Queue[Any]:
+    """Declares the queue for the parallel steps of the flow with this queue."""
     limits = {option: value for option, value in queue.specification.given.items() if OPTIONS[option].for_steps}
+    if queue.fair_by is not None:
+        limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
+    step_queue: Queue[Any] = Queue(steps_queue(queue.name), StepPayload, **limits)
+    step_queue.inherits_tenants = queue.counted_by is not None
+    step_queue.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
+    return step_queue
+
+
+def _declare_steps(specification: Specification, definition: Definition) -> None:
+    """Declares the handler for a flow's parallel steps."""
+    name = definition.queue.name
 
     def run_step(event: StepPayload) -> Any:
         attempt = current_attempt()
         if isinstance(event, ParallelCall):
-            return step_handler.run_call(definition(), attempt, event)
+            return step_handler.for_call(definition, attempt, event).run()
         return signals.receive(name, attempt.messages[0], event)
 
     async def run_async_step(event: StepPayload) -> Any:
         attempt = current_attempt()
         if isinstance(event, ParallelCall):
-            return await step_handler.run_call_async(definition(), attempt, event)
+            step = step_handler.for_call(definition, attempt, event)
+            return await step.run_async(event.timeout or definition.timeout)
         return await call_in_thread(partial(signals.receive, name, attempt.messages[0], event))
 
-    if queue.fair_by is not None:
-        limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
-    step_queue: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
-    step_queue.inherits_tenants = queue.counted_by is not None
-    step_queue.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
     for_steps = Specification(specification.select(Scope.HANDLER)).replace(retry_rules=specification["retry_rules"])
-    handler = run_async_step if is_async else run_step
-    register(
-        make_assignment(
-            step_queue,
-            handler,
-            for_steps,
-            DeclaredBy.JOB,
-            extensions=("flows",),
-            role=QueueRole.STEPS,
-            option_place=OptionPlace.STEPS,
-        )
+    assignment = make_assignment(
+        definition.steps,
+        run_async_step if definition.is_async else run_step,
+        for_steps,
+        DeclaredBy.JOB,
+        extensions=("flows",),
+        role=QueueRole.STEPS,
+        option_place=OptionPlace.STEPS,
     )
+    register(assignment)
 
 
 def _declare_signals(specification: Specification, name: str) -> None:

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from functools import partial
 
 from postroom.base.wire.states import CancelOutcome
-from postroom.extend import CancelRequest, Erasure, SweepAction
-from postroom.extensions.results.erasing import find_own_row
+from postroom.extend import CancelRequest, Erasure, Extension, SweepAction
+from postroom.extensions.results.erasing import erase, find_own_row
 from postroom.extensions.results.results import find_results
 from postroom.extensions.results.searched_rows import SearchedRow
 from postroom.extensions.results.states import FlowState
@@ -24,6 +24,13 @@ def erase_event(erasure: Erasure, request: CancelRequest, proceed: Callable[[], 
         erasure.kept[request.queue].add(request.event_id)
         return CancelOutcome.CANCELLED
     return proceed()
+
+
+class ErasedResults(Extension):
+    """Lets ``postroom erase`` reach the table ``results``, whichever features have written to it."""
+
+    def erase(self, erasure: Erasure) -> None:
+        erase(erasure, ErasedFlows(erasure))
 
 
 class ErasedFlows:

@@ -115,20 +115,18 @@ def _database(step: str) -> ApplicationDatabase:
     return database
 
 
-def has_committed(using: str | None, key: StepKey, unique: str) -> bool:
-    """Returns whether ``in_transaction`` has stored the result of this step."""
+def committed_result(using: str | None, key: StepKey, unique: str) -> Encoded | None:
+    """Returns the result that ``in_transaction`` has stored for this step, or None."""
     database = current().database
-    return (
-        database is not None and Results(database.results(using), key.queue).one(key.flow, ONCE + unique) is not None
-    )
+    row = None if database is None else Results(database.results(using), key.queue).one(key.flow, ONCE + unique)
+    return None if row is None else (row.body, row.source)
 
 
 def result_despite_failure(using: str | None, key: StepKey, unique: str) -> Encoded | None:
     """Returns the result of a step that has raised although its transaction has committed, as after a time limit
     during the COMMIT. Returns None if it has not, or if the database does not answer."""
     with suppress(PostroomError):
-        if (row := Results(_database(key.step).results(using), key.queue).one(key.flow, ONCE + unique)) is not None:
-            return row.body, row.source
+        return committed_result(using, key, unique)
     return None
 
 

@@ -9,7 +9,6 @@ move to another module while flows wait, unless ``Run.all`` calls it.
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -103,16 +102,12 @@ def _hash(data: bytes, size: int = 12) -> str:
     return blake2b(data, digest_size=size).hexdigest()
 
 
-def _type_name(value: Any) -> str:
-    return type(value).__qualname__
-
-
 def _stand_in(value: Any) -> Any:
     """Returns what is hashed for a value that is not JSON: the given fields of a pydantic model, the primary key of a
     Django model, or else its type."""
     if hasattr(type(value), "_meta") and hasattr(value, "pk"):
-        return [_type_name(value), str(value.pk)]
-    return [_type_name(value), fields_of(value)]
+        return [type(value).__qualname__, str(value.pk)]
+    return [type(value).__qualname__, fields_of(value)]
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_stand_in, order="deterministic").encode
@@ -159,10 +154,6 @@ def _plain(value: Any, revealed: Revealed) -> Any:
     return value.get_secret_value() if id(value) in revealed else value
 
 
-def _sort_key(revealed: Revealed, value: Any) -> str:
-    return repr(_plain(value, revealed))
-
-
 def _hashes_by_path(arguments: Any, digest: str, revealed: Revealed) -> dict[str, str]:
     parts: defaultdict[str, list[str]] = defaultdict(list)
     try:
@@ -197,7 +188,9 @@ def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]", reveal
             _collect(field, f"{path}.{name}", parts, revealed)
     elif isinstance(value, list | tuple | set | frozenset):
         texts.append(f"[{len(value)}")
-        for item in value if isinstance(value, list | tuple) else sorted(value, key=partial(_sort_key, revealed)):
+        if not isinstance(value, list | tuple):
+            value = sorted(value, key=lambda item: repr(_plain(item, revealed)))
+        for item in value:
             _collect(item, path, parts, revealed)
     else:
         texts.append(digest_of(value))

@@ -1,7 +1,6 @@
 """``Run`` and ``AsyncRun``, the first argument of a flow's function. Their methods run steps and checkpoint the
 results."""
 
-import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
@@ -18,17 +17,9 @@ from .definition import StepOptions
 from .exactly_once import in_async_transaction
 from .execution import Execution, Pause
 from .failure import FAILURES, check_attempts
-from .functions import check, is_async
+from .functions import check
 from .lingering import Operation, complete, complete_async
-from .step_context import (
-    call_in_thread,
-    call_step,
-    call_step_in_thread,
-    call_to_the_end,
-    idempotent,
-    idempotent_async,
-    unless_cut_short,
-)
+from .step_context import call_function, call_in_thread, call_step, call_to_the_end, idempotent, unless_cut_short
 from .step_keys import Step
 from .timeouts import is_under_timeout
 
@@ -372,12 +363,10 @@ class AsyncRun(_Operations):
         async def call() -> tuple[bytes, str]:
             if once:
                 return await in_async_transaction(partial(execution.run_once, step), act)
-            value = act() if is_async(act.func) else await call_step_in_thread(act)
-            # A lambda, or an async function behind a decorator, returns what is to be awaited.
-            return execution.encode(step, await value if inspect.isawaitable(value) else value)
+            return execution.encode(step, await call_function(act))
 
-        async with idempotent_async(partial(execution.keys.use, step)):
-            return await call_step(current_attempt(), call, self._options.timeout or execution.definition.timeout)
+        limit = self._options.timeout or execution.definition.timeout
+        return await call_step(current_attempt(), call, partial(execution.keys.use, step), limit)
 
     async def _blocking(self, act: Callable[..., T], *arguments: Any) -> T:
         with self._execution:

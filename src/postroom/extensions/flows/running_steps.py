@@ -6,6 +6,7 @@ No item starts once its step is abandoned. Those that have started store nothing
 
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -14,9 +15,8 @@ import msgspec
 from postroom.base.policy.report import MAX_RUNNING, ConsumerReport
 from postroom.base.signals import Retry
 from postroom.base.wire.step_key import item_prefix
-from postroom.extend import Broker, CancelMode, MissingQueue
+from postroom.extend import CancelMode, MissingQueue
 from postroom.extensions.results.flow_rows import FlowRows
-from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
 from .failure import AbandonedStep
@@ -37,9 +37,12 @@ def wait_for_items(store: FlowStore, flow: str, step: str, queues: Collection[st
     if row is None or row.state != StepState.FAILED:
         return
     # Items may have been published or retried since the step was abandoned, and release 0.8 has discarded none.
-    store.discard_items(details_in(row.source), queues)
+    details = details_in(row.source)
+    store.discard_items(details, queues)
+    prefix = item_prefix(details.seed)
     waited = time.time() - msgspec.json.decode(row.body, type=AbandonedStep).at
-    if _has_live_children(store, row) or store.call(lambda: _is_running(store.broker, queues, row, waited)):
+    has_children = any(FlowRows(store.results.table, queue).has_live_flow(prefix) for queue in details.child_queues)
+    if has_children or any(_may_run(report, prefix, waited) for report in _reports(store, queues)):
         delay = min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL)
         raise Retry(f"the flow is cancelled, and compensates when step {step!r} has ended", after=delay)
     import logging  # A command's --help imports this module.
@@ -55,31 +58,22 @@ def interrupt_items(store: FlowStore, flow: str, step: str, queues: Collection[s
     row = store.results.one(flow, step)
     if row is None:
         return
-    prefix = _prefix(row)
-    for report in store.call(partial(_reports, store.broker, queues)):
+    prefix = item_prefix(details_in(row.source).seed)
+    for report in _reports(store, queues):
         for running in report.running:
             if running.event.startswith(prefix):
                 store.call(partial(store.broker.cancel_in_hand, report.queue, running.event, CancelMode.ANY))
 
 
-def _has_live_children(store: FlowStore, step: ResultRow) -> bool:
-    queues = details_in(step.source).child_queues
-    return any(FlowRows(store.results.table, queue).has_live_flow(_prefix(step)) for queue in queues)
+def _reports(store: FlowStore, queues: Collection[str]) -> list[ConsumerReport]:
+    def ask() -> list[ConsumerReport]:
+        consumers = {}
+        for queue in queues:
+            with suppress(MissingQueue):
+                consumers[queue] = store.broker.figures(queue).consumers
+        return store.broker.reports(consumers, ANSWER_TIMEOUT, everyone=True)
 
-
-def _is_running(broker: Broker, queues: Collection[str], step: ResultRow, waited: float) -> bool:
-    prefix = _prefix(step)
-    return any(_may_run(report, prefix, waited) for report in _reports(broker, queues))
-
-
-def _reports(broker: Broker, queues: Collection[str]) -> list[ConsumerReport]:
-    consumers = {}
-    for queue in queues:
-        try:
-            consumers[queue] = broker.figures(queue).consumers
-        except MissingQueue:
-            continue
-    return broker.reports(consumers, ANSWER_TIMEOUT, everyone=True)
+    return store.call(ask)
 
 
 def _may_run(report: ConsumerReport, prefix: str, waited: float) -> bool:
@@ -87,7 +81,3 @@ def _may_run(report: ConsumerReport, prefix: str, waited: float) -> bool:
     # its newest one is that old.
     is_incomplete = len(report.running) >= MAX_RUNNING and report.running[-1].seconds > waited
     return is_incomplete or any(running.event.startswith(prefix) for running in report.running)
-
-
-def _prefix(step: ResultRow) -> str:
-    return item_prefix(details_in(step.source).seed)

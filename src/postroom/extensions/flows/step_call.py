@@ -25,6 +25,7 @@ from .identity import NAMED, parse_identity
 from .renamed_jobs import bare_name, former_locations, jobs_among
 
 _is_findable: Final = lru_cache(1000)(exists)
+_IN_PLACE: Final = Details()
 
 
 class CheckpointMatch(Enum):
@@ -83,32 +84,14 @@ class StepCall:
         function = parse_identity(self._function)
         return function.has_hash or function.is_local or OPAQUE in self.fields
 
-    def source(
-        self,
-        seed: str = "",
-        children: str = "",
-        calls: Sequence[str] = (),
-        children_by_item: dict[int, str] | None = None,
-        queue: str = "",
-        job_queues: Sequence[str] = (),
-    ) -> StepSource:
-        """Returns the description of the call for its checkpoint. The arguments are those of ``Details``.
+    def source(self, parallel: Details = _IN_PLACE) -> StepSource:
+        """Returns the description of the call for its checkpoint. ``parallel`` has the details of a step's items.
         Call it before the step runs, which may change its arguments."""
         identity = parse_identity(self.identity)
         findable = identity.has_module and _is_findable(self.location)
         jobs = {name: location for name, location in self.jobs.items() if name != bare_name(location)}
-        details = Details(
-            self.fields,
-            self._function,
-            self.names,
-            findable=findable,
-            seed=seed,
-            children=children,
-            calls=list(calls),
-            children_by_item=children_by_item or {},
-            jobs=jobs,
-            queue=queue,
-            job_queues=list(job_queues),
+        details = msgspec.structs.replace(
+            parallel, fields=self.fields, function=self._function, names=self.names, findable=findable, jobs=jobs
         )
         path = self.location if findable and not identity.is_local else ""
         return StepSource(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())

@@ -1,13 +1,14 @@
 """The surroundings of a step's function: its idempotency key, and in an async flow its thread and its time limit."""
 
+import inspect
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system import safe_points
@@ -19,6 +20,7 @@ from postroom.errors import PostroomError
 from postroom.extend import Attempt, StatementScope, current, current_attempt, running
 
 from .corrections import note_used_key
+from .functions import is_async
 
 if TYPE_CHECKING:
     import asyncio
@@ -99,18 +101,6 @@ def unless_cut_short(act: Callable[[], T]) -> T:
         return act()
     finally:
         raise_if_missed()
-
-
-@asynccontextmanager
-async def idempotent_async(key: Callable[[], str]) -> AsyncIterator[None]:
-    """Makes ``idempotency_key`` return ``key()`` while a step of an async flow runs, and enters the database's
-    ``around_async_step``."""
-    token, database = _key.set(key), current().database
-    try:
-        async with nullcontext() if database is None else database.around_async_step():
-            yield
-    finally:
-        _key.reset(token)
 
 
 async def call_in_thread(act: Callable[[], T]) -> T:
@@ -217,16 +207,22 @@ class _PlainStep(Generic[T]):
                 self._waker.on_raise()
 
 
-async def call_step_in_thread(act: Callable[[], T]) -> T:
-    """Calls a plain step like ``call_in_thread``, and stops it if the task is cancelled."""
+async def call_function(act: "partial[Any]") -> Any:
+    """Returns the result of a step's function in an async handler. A plain one runs like ``call_in_thread``, and is
+    stopped if the task is cancelled."""
     import asyncio
 
-    step = _PlainStep(act)
-    try:
-        return await call_in_thread(step.run)
-    except asyncio.CancelledError:
-        await step.stop()
-        raise
+    if is_async(act.func):
+        value = act()
+    else:
+        step = _PlainStep(act)
+        try:
+            value = await call_in_thread(step.run)
+        except asyncio.CancelledError:
+            await step.stop()
+            raise
+    # A lambda, or an async function behind a decorator, returns what is to be awaited.
+    return await value if inspect.isawaitable(value) else value
 
 
 async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
@@ -262,21 +258,28 @@ def _threads(pid: int) -> "Executor":
     return ShrinkingThreadPool("postroom-step", MAX_THREADS)
 
 
-async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float | None) -> T:
-    """Awaits a step for at most ``limit`` seconds, and returns its result. Unless its event is cancelled, a
-    cancellation of the task cancels the step's database statements and becomes an ordinary failure of the step, which
-    counts towards its ``max_attempts``."""
+async def call_step(
+    attempt: Attempt, act: Callable[[], Awaitable[T]], key: Callable[[], str], limit: float | None
+) -> T:
+    """Awaits a step for at most ``limit`` seconds, in the surroundings that ``idempotent`` gives a synchronous one.
+    Unless its event is cancelled, a cancellation of the task cancels the step's database statements and becomes an
+    ordinary failure of the step, which counts towards its ``max_attempts``."""
     import asyncio
 
-    with StatementScope() as statements:
-        try:
-            return await (act() if limit is None else _within(attempt, act, limit, statements))
-        except asyncio.CancelledError as error:
-            interruption = attempt.interruption()
-            if isinstance(interruption, EventCancelled):
-                raise
-            statements.cancel()
-            raise interruption or PostroomError(_CANCELLED) from error
+    token, database = _key.set(key), current().database
+    try:
+        async with nullcontext() if database is None else database.around_async_step():
+            with StatementScope() as statements:
+                try:
+                    return await (act() if limit is None else _within(attempt, act, limit, statements))
+                except asyncio.CancelledError as error:
+                    interruption = attempt.interruption()
+                    if isinstance(interruption, EventCancelled):
+                        raise
+                    statements.cancel()
+                    raise interruption or PostroomError(_CANCELLED) from error
+    finally:
+        _key.reset(token)
 
 
 async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, statements: StatementScope) -> T:

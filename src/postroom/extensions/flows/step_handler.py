@@ -3,7 +3,6 @@
 The event is either in the flow's queue of parallel steps, or in the queue of a job that the flow has called.
 """
 
-import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -41,14 +40,7 @@ from .functions import (
 )
 from .messages import JobCall, ParallelCall
 from .renamed_jobs import present_location
-from .step_context import (
-    call_in_thread,
-    call_step,
-    call_step_in_thread,
-    idempotent,
-    idempotent_async,
-    unless_cut_short,
-)
+from .step_context import call_function, call_in_thread, call_step, idempotent, unless_cut_short
 from .store import FlowStore
 
 Prepared = tuple[Callable[..., Any], "partial[Any]"]
@@ -64,12 +56,13 @@ class EncodedResult(Struct, frozen=True):
 
 class StepHandler(Struct):
     """One attempt of a step. ``route`` has its default attempts and the limit on its result. ``path`` names its
-    function, and ``retries`` are those of ``Run.options``."""
+    function, ``prepare`` finds it, and ``retries`` are those of ``Run.options``."""
 
     attempt: Attempt
     route: Route[Any]
     rules: Mapping[type[Exception], RetryRule]
     path: str
+    prepare: Callable[[], Prepared]
     once: bool
     using: str | None
     retries: RetryRule
@@ -79,12 +72,12 @@ class StepHandler(Struct):
     def event(self) -> Message:
         return self.attempt.messages[0]
 
-    def run(self, prepare: Callable[[], Prepared]) -> EncodedResult | FinalFailure:
+    def run(self) -> EncodedResult | FinalFailure:
         """Returns the step's result, or its failure after its last attempt. After an earlier attempt the exception is
         raised, so that the event is retried."""
         try:
             self._begin()
-            function, act = prepare()
+            function, act = self.prepare()
             with idempotent(self._use_key):
                 if is_async(act.func):  # the flow has been async, and a deploy has changed that
                     raise DeclarationError(f"{self.path} is async, so it can only be a step of an async flow")
@@ -95,20 +88,18 @@ class StepHandler(Struct):
         except FAILURES as error:
             return self._failed(error)
 
-    async def run_async(self, prepare: Callable[[], Prepared], limit: float | None) -> EncodedResult | FinalFailure:
+    async def run_async(self, limit: float | None = None) -> EncodedResult | FinalFailure:
         """Does what ``run`` does, for an async handler. ``limit`` is a time limit that the executor does not know."""
         try:
             self._begin()
-            function, act = prepare()
+            function, act = self.prepare()
 
             async def call() -> Encoded:
                 if self.once:
                     return await in_async_transaction(partial(self._in_transaction, function), act)
-                value = act() if is_async(act.func) else await call_step_in_thread(act)
-                return self._store(function, await value if inspect.isawaitable(value) else value)
+                return self._store(function, await call_function(act))
 
-            async with idempotent_async(self._use_key):
-                return EncodedResult(*await call_step(self.attempt, call, limit))
+            return EncodedResult(*await call_step(self.attempt, call, self._use_key, limit))
         except FAILURES as error:
             if self.once or self.uses_key:
                 return await call_in_thread(partial(self._failed, error))
@@ -156,77 +147,51 @@ class StepHandler(Struct):
         return failure_of(error)
 
 
-def run_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> EncodedResult | FinalFailure:
-    """Runs an event of the flow's queue of parallel steps."""
-    return _for_call(definition, attempt, call).run(partial(_prepare, attempt, call))
+def for_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> StepHandler:
+    """Returns the handler for an event of the flow's queue of parallel steps."""
 
+    def prepare() -> Prepared:
+        if call.timeout:
+            attempt.restart_time_limit(call.timeout)
+        function = function_at(present_location(call.function))
+        bound = typed(function, call.args, call.kwargs, call.shape)
+        return function, partial(function, *bound.args, **bound.kwargs)
 
-async def run_call_async(
-    definition: Definition, attempt: Attempt, call: ParallelCall
-) -> EncodedResult | FinalFailure:
-    """Does what ``run_call`` does, for an async flow."""
-    step = _for_call(definition, attempt, call)
-    return await step.run_async(partial(_prepare, attempt, call), call.timeout or definition.timeout)
-
-
-def _for_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> StepHandler:
-    queue = definition.steps
     return StepHandler(
         attempt,
-        queue,
+        definition.steps,
         definition.rules,
         call.function,
+        prepare,
         once=call.once,
         using=definition.using,
         retries=call.retries,
     )
 
 
-def _prepare(attempt: Attempt, call: ParallelCall) -> Prepared:
-    if call.timeout:
-        attempt.restart_time_limit(call.timeout)
-    function = function_at(present_location(call.function))
-    bound = typed(function, call.args, call.kwargs, call.shape)
-    return function, partial(function, *bound.args, **bound.kwargs)
-
-
-def run_job(
+def for_job(
     function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
-) -> EncodedResult | FinalFailure:
-    """Runs the current event, a call of the job ``function``, as the step of a flow. ``call`` runs its decorators."""
-    return _for_job(function).run(partial(_prepare_job, function, call, arguments, payload))
-
-
-async def run_job_async(
-    function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
-) -> EncodedResult | FinalFailure:
-    """Does what ``run_job`` does, for an async job."""
-    return await _for_job(function).run_async(partial(_prepare_job, function, call, arguments, payload), None)
-
-
-def _prepare_job(
-    function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
-) -> Prepared:
-    event = current_attempt().messages[0]
-    args, keywords = arguments.as_called(with_shapes_restored(function, payload, event.body), event.headers)
-    return function, partial(call, args, keywords)
-
-
-def _for_job(function: Callable[..., Any]) -> StepHandler:
+) -> StepHandler:
+    """Returns the handler for the current event, in which a flow calls the job ``function``. ``call`` runs its
+    decorators."""
     attempt = current_attempt()
-    headers = attempt.messages[0].headers
-    job = current().registry.assignments[attempt.queue].for_event(headers)
-    call = msgspec.json.decode(h.text(headers, h.STEP_OPTIONS), type=JobCall)
-    once = job.options.once or call.once
-    using = job.options.using if job.options.once else call.using
+    event = attempt.messages[0]
+    job = current().registry.assignments[attempt.queue].for_event(event.headers)
+    options = msgspec.json.decode(h.text(event.headers, h.STEP_OPTIONS), type=JobCall)
+
+    def prepare() -> Prepared:
+        args, keywords = arguments.as_called(with_shapes_restored(function, payload, event.body), event.headers)
+        return function, partial(call, args, keywords)
+
     return StepHandler(
         attempt,
         job.route,
         job.retry_rules,
         location_of(function),
-        once=once,
-        using=using,
-        retries=call.retries,
+        prepare,
+        once=job.options.once or options.once,
+        using=job.options.using if job.options.once else options.using,
+        retries=options.retries,
     )
 
 
@@ -266,9 +231,7 @@ async def is_surely_awaited(event: Message) -> bool:
 
 async def try_store_result(attempt: Attempt, value: Any) -> bool:
     """Does what ``store_result`` does for a function that has returned, and returns whether that has succeeded."""
-    if attempt.has_unflushed_output:
-        return False
-    if not isinstance(value, EncodedResult):
+    if attempt.has_unflushed_output or not isinstance(value, EncodedResult):
         return False
     table = broker().results
     if not isinstance(table, ResultsThread):

@@ -13,7 +13,7 @@ from postroom.errors import PostroomError
 from postroom.extensions.results.results import ResultRow
 
 from .definition import Definition, StepOptions
-from .exactly_once import has_committed
+from .exactly_once import committed_result
 from .fingerprint import StepSource
 from .journal import Journal
 from .step_call import StepCall
@@ -87,7 +87,7 @@ class StepKeys:
                     self._journal.release_key(step.key)
 
     def has_committed(self, step: Step) -> bool:
-        return has_committed(self._definition.using, self.of_transaction(step), step.key)
+        return committed_result(self._definition.using, self.of_transaction(step), step.key) is not None
 
     def of_transaction(self, step: Step) -> StepKey:
         """Returns where a ``once`` step stores its result in the application's database."""

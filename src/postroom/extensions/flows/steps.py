@@ -37,7 +37,7 @@ from postroom.extensions.results.retries import retry_while_unavailable
 from . import old_data, pauses
 from .definition import Definition, StepOptions
 from .exactly_once import check_step
-from .fingerprint import StepSource
+from .fingerprint import Details, StepSource
 from .functions import (
     as_json,
     location_of,
@@ -117,10 +117,10 @@ class ParallelItems(Struct):
         job_queues = sorted({job.route.name for job in self.jobs.values() if not job.is_flow})
         if self.identity == "all":
             names = [payload.function.rpartition(":")[2] for payload in self.payloads[:MAX_PARTS]]
-            return call.source(seed, calls=names, children_by_item=children, job_queues=job_queues)
+            return call.source(Details(seed=seed, calls=names, children_by_item=children, job_queues=job_queues))
         queue = self.queue.name if self.identity == "queue" else ""
         child_queue = self.queue.name if self.are_flows else children.get(1, "")
-        return call.source(seed, child_queue, queue=queue, job_queues=job_queues)
+        return call.source(Details(seed=seed, children=child_queue, queue=queue, job_queues=job_queues))
 
     def function_of(self, item: int) -> str:
         """Returns the path of the function of an item, which counts from 1. It is empty for a step on a queue."""
@@ -203,8 +203,6 @@ class ParallelItems(Struct):
                 raise WrongPayload(f"an argument of the step {payload.function} is wrong: {error}") from error
         with suppress(WrongReply, WrongPayload):  # the queue's codec says better what is wrong
             args, kwargs = as_json(arguments)
-            max_attempts = self.options.max_attempts or UNSET
-            timeout = self.options.timeout or UNSET
             try:
                 shape = (shape_of(arguments) or {}) | notes or UNSET
             except RecursionError:
@@ -215,8 +213,8 @@ class ParallelItems(Struct):
                 kwargs,
                 once=payload.once,
                 shape=shape,
-                max_attempts=max_attempts,
-                timeout=timeout,
+                max_attempts=self.options.max_attempts or UNSET,
+                timeout=self.options.timeout or UNSET,
                 backoff=UNSET if self.options.backoff is None else self.options.backoff,
                 retry_for=self.options.retry_for or UNSET,
             )
@@ -357,13 +355,12 @@ def _of_calls(
     payloads = [ParallelCall(paths[call.func], list(call.args), call.keywords, once=once) for call in calls]
     types = [result_type(call.func) for call in calls]
     jobs = {item: own_queues[call.func] for item, call in enumerate(calls, 1) if call.func in own_queues}
-    queue = definition.steps
     return ParallelItems(
         base=base,
         identity=identity,
         functions=list(paths),
         arguments=arguments,
-        queue=queue,
+        queue=definition.steps,
         payloads=payloads,
         result_types=types,
         options=options,

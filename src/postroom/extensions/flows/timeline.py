@@ -22,7 +22,7 @@ from postroom.extensions.results.states import StepState
 from .failure import FinalFailure
 from .fingerprint import details_in, source_in
 from .identity import parse_identity
-from .record import NOTIFIED, FlowRecord, taken_in
+from .record import NOTIFIED, WAIT, FlowRecord, taken_in
 from .store import PRECISION
 
 MAX_STEPS: Final = 500
@@ -110,7 +110,7 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
     for row in rows:
         if not record.is_current(row.step):
             continue
-        if row.state == StepState.DONE and row.step.startswith("wait_for "):
+        if row.state == StepState.DONE and row.step.startswith(WAIT):
             full_row = row if len(row.body) < PREVIEW_LENGTH else stored.one(flow, row.step)
             if full_row is None or (taken := taken_in(full_row)) is None:
                 continue  # release 0.2 has not stored which notification it was
@@ -162,7 +162,7 @@ def _step(row: ResultRow) -> RecordedStep:
     until = msgspec.json.decode(row.body, type=float | None)
     if row.state == StepState.FAILED:
         return RecordedStep(row.step, "failed", until or row.at, until=until, error="TimeoutError")
-    if until is None or until > current().clock() + PRECISION or row.step.startswith("wait_for "):
+    if until is None or until > current().clock() + PRECISION or row.step.startswith(WAIT):
         return RecordedStep(row.step, "begun", row.at, until=until)
     return RecordedStep(row.step, "done", until)
 

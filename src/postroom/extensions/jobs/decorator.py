@@ -310,18 +310,19 @@ def _handler(declared_function: DeclaredFunction, arguments: Arguments, is_once:
     def consume(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from postroom.extensions.flows.step_handler import run_job
+            from postroom.extensions.flows.step_handler import for_job
 
-            return run_job(declared_function.function, call, arguments, payload)
+            return for_job(declared_function.function, call, arguments, payload).run()
         args, keywords = arguments.as_called(payload, headers)
         return call(args, keywords)
 
     async def consume_async(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from postroom.extensions.flows.step_handler import run_job_async
+            from postroom.extensions.flows.step_handler import for_job
 
-            return await run_job_async(declared_function.function, declared_function.call_async, arguments, payload)
+            step = for_job(declared_function.function, declared_function.call_async, arguments, payload)
+            return await step.run_async()
         args, keywords = arguments.as_called(payload, headers)
         return await declared_function.call_async(args, keywords)
 

@@ -59,7 +59,7 @@ def declare_flow(name, options):
         @flow(**options)
         def crossed(run, task: str = "", number: int = 0) -> None: ...
 
-    definition = declare_steps.call_args.kwargs["definition"]()
+    definition = declare_steps.call_args.args[1]
     return observe(crossed.queue.name) | {"using": definition.using, "keep_results": definition.keep_results}
 
 
