@@ -29,12 +29,13 @@ from postroom.base.wire.step_key import StepKey, step_key_in
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Attempt, current, current_event, running
 from postroom.extensions.results.argument_hashes import hash_call
+from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.outcome_rows import OutcomeRows
 from postroom.extensions.results.outcomes import retention
 from postroom.extensions.results.output_rows import JOB, OutputPart, OutputRows
 from postroom.extensions.results.results import DEFAULT_RETENTION, Results, fenced, results
 from postroom.extensions.results.retries import retry_while_unavailable
-from postroom.extensions.results.states import ResultState, StepState
+from postroom.extensions.results.states import ResultState
 
 log = logging.getLogger("postroom")
 
@@ -155,10 +156,7 @@ def _awaits_item(key: StepKey, stored: Results) -> bool:
     """Returns whether the flow still waits for the result of this item of a parallel step."""
     if not key.seed:  # Release 0.2 has published it.
         return True
-    step = stored.one(key.flow, key.step)
-    if step is None or step.state == StepState.FAILED or key.seed not in step.source:
-        return False
-    return stored.one(key.flow, key.step, key.item) is None
+    return ItemRows(key).is_awaited(stored.table)
 
 
 def _awaits_result(event_id: str, started: float, stored: Results) -> bool:

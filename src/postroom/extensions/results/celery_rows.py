@@ -10,27 +10,20 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
-from postroom.base.system.libraries import imported
+from postroom.base.system.threads import is_on_a_loop
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import broker, running
 
 from .cleanup import delete_expired
-from .results import IS_OWN, make_placeholders, results, split_ids
+from .results import ADD, IS_OWN, SET_OWN, make_placeholders, results, split_ids
 from .retries import retry_while_unavailable
 from .states import ResultState
 
 MAX_KEY_LENGTH: Final = 128
 """The width of the column ``event`` in the application's database."""
 
-_INSERT: Final = """
-INSERT INTO results (queue, event, step, item, state, source, body, at, expires)
-VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s) ON CONFLICT DO NOTHING
-"""
 _FORGET: Final = "DELETE FROM results WHERE queue = %s AND event = %s"
-_REPLACE: Final = f"""
-UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s
-WHERE queue = %s AND event = %s AND {IS_OWN} AND (state <> {ResultState.DONE:d} OR expires < %s)
-"""  # noqa: S608
+_REPLACE: Final = f"{SET_OWN} AND (state <> {ResultState.DONE:d} OR expires < %s)"
 _READ: Final = f"""
 SELECT event, body FROM results
 WHERE queue = %s AND event IN ({{}}) AND {IS_OWN} AND (expires IS NULL OR expires >= %s)
@@ -97,7 +90,7 @@ def insert(
 ) -> bool:
     """Inserts a row for the key ``event``, by default its own row, and returns False if the row exists. A key's other
     rows expire with its own row."""
-    return bool(change(_INSERT, CELERY_RESULTS, event, step, item, state, source, body, time.time(), expires))
+    return bool(change(ADD, CELERY_RESULTS, event, expires, step, item, state, source, body, time.time()))
 
 
 def expiry(seconds: float | None) -> float | None:
@@ -132,8 +125,7 @@ def _run_in_application_database(statement: str, values: Sequence[object], chang
     """Runs a statement in the application's database, on another thread if an event loop runs on this one. Celery
     lets async code block, but Django does not."""
     run = partial(results(CELERY_RESULTS).table, statement, values, changes)
-    asyncio = imported("asyncio")
-    if asyncio is None or asyncio._get_running_loop() is None:
+    if not is_on_a_loop():
         return run()
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(run).result()

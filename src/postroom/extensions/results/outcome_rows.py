@@ -71,10 +71,9 @@ class OutcomeRows(Results):
             now = time.time()
             self._change(_SET_ARGUMENTS, hashes, now, now + retention, self._queue, event)
 
-    def set_buried(self, event: str, reason: bytes, buried_at: float, retention: float) -> None:
-        """Stores why an event was buried at the time ``buried_at``, unless a requeue has given it a newer result."""
-        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, retention, buried_at)
-
-    def set_discarded(self, event: str, source: str, reason: bytes, replaces_until: float, retention: float) -> None:
-        """Stores why an event was discarded, unless its id has an outcome from after ``replaces_until``."""
+    def set_buried(
+        self, event: str, reason: bytes, replaces_until: float, retention: float, source: str = ""
+    ) -> None:
+        """Stores why an event has no result, unless its id has an outcome from after ``replaces_until``, as after a
+        requeue. An event that has left no dead letter has a ``source``."""
         self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, source, reason, retention, replaces_until)

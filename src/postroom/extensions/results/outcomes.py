@@ -39,8 +39,8 @@ from .argument_hashes import hash_call
 from .outcome_rows import KeptResult, OutcomeRows, set_done
 from .output_rows import JOB, OutputRows
 from .result_notes import write_note
-from .results import END_OF_TIME, fenced, find_results, results
-from .retries import retrying_outcomes, with_retries
+from .results import END_OF_TIME, find_results, results
+from .retries import handler_table
 from .stored_outcome import SOURCES, StoredOutcome, decode_outcome
 
 log = logging.getLogger("postroom")
@@ -144,7 +144,7 @@ class KeptResults(Extension):
         if ending.is_burial:
             buried_at = h.moment(message.headers, h.DIED) or time.time()
             reason = msgspec.json.encode(ending.reason)
-            retrying_outcomes(queue, message.epoch).set_buried(message.id, reason, buried_at, seconds)
+            OutcomeRows(handler_table(queue, message.epoch), queue).set_buried(message.id, reason, buried_at, seconds)
             return
         if _skips_duplicates(queue, job) or h.CANCELS in message.headers or ending.cause is Cause.MARKED:
             replaces_until = 0.0  # No earlier outcome is replaced.
@@ -171,8 +171,8 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
     try:
         rows = find_results(ending.broker, ending.queue)
         if rows is not None:
-            OutcomeRows.of(rows).set_discarded(
-                ending.message.id, SOURCES[ending.outcome], reason, replaces_until, seconds
+            OutcomeRows.of(rows).set_buried(
+                ending.message.id, reason, replaces_until, seconds, SOURCES[ending.outcome]
             )
     except PostroomError as error:
         log.warning(
@@ -209,8 +209,7 @@ def _void_earlier_output(assignment: Assignment, attempt: Attempt) -> None:
     if _find_job_to_store(assignment, attempt) is None:
         return
     event = attempt.messages[0]
-    table = fenced(results(attempt.queue).table, event.epoch)
-    OutputRows(with_retries(table), attempt.queue, event.id).void(JOB)
+    OutputRows(handler_table(attempt.queue, event.epoch), attempt.queue, event.id).void(JOB)
 
 
 class _ResultWrite(msgspec.Struct, gc=False):
@@ -274,7 +273,7 @@ def _try_to_store(writes: list[_ResultWrite]) -> list[Exception | None]:
 def _store_together(writes: list[_ResultWrite]) -> None:
     """Stores results of one epoch. For an event without output, it discards what earlier runs have written."""
     first = writes[0]
-    table = retrying_outcomes(first.kept.queue, first.epoch).table
+    table = handler_table(first.kept.queue, first.epoch)
     are_first = set_done(table, [write.kept for write in writes])
     for write in writes:
         if not write.has_output and (write.is_repeated or not are_first):

@@ -34,8 +34,8 @@ COLUMNS: Final = "step, item, state, source, body, at"
 OF_EVENT: Final = "queue = %s AND event = %s"
 # With ``step = ''``, PostgreSQL may choose the partial index of flows, and read all flows of the queue to find one.
 IS_OWN: Final = "step <= '' AND item = 0"
-_OWN: Final = f"{OF_EVENT} AND {IS_OWN}"
-_ADD: Final = f"""
+OWN: Final = f"{OF_EVENT} AND {IS_OWN}"
+ADD: Final = f"""
 INSERT INTO results (queue, event, expires, {COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)
 ON CONFLICT DO NOTHING
 """  # noqa: S608
@@ -47,11 +47,11 @@ HAS_VERSION: Final = f"abs(at - %s) < {VERSION_TOLERANCE}"
 DELETE_WHERE: Final = f"DELETE FROM results WHERE {OF_EVENT} AND "  # noqa: S608
 _ROWS_WITHOUT_OUTPUT: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND {NO_OUTPUT}"  # noqa: S608
 _STEP_ROW: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND step = %s AND item = %s"  # noqa: S608
-_OWN_ROW: Final = f"SELECT {COLUMNS} FROM results WHERE {_OWN}"  # noqa: S608
+_OWN_ROW: Final = f"SELECT {COLUMNS} FROM results WHERE {OWN}"  # noqa: S608
 SET_OWN: Final = f"""
-UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN}
+UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {OWN}
 """  # noqa: S608
-_SET_EXPIRY: Final = f"UPDATE results SET expires = %s WHERE {_OWN}"  # noqa: S608
+_SET_EXPIRY: Final = f"UPDATE results SET expires = %s WHERE {OWN}"  # noqa: S608
 _SWAP_OWN: Final = f"{SET_OWN} AND {HAS_VERSION} AND source = %s"
 # MySQL does not delete from a table that it selects from, unless another SELECT is around that.
 _FORGET_DEAD: Final = f"""
@@ -117,7 +117,7 @@ class Results:
         """Inserts a row that expires after ``retention`` seconds. Returns False if it exists already."""
         now = time.time()
         expires = None if retention is None else now + retention
-        return bool(self._change(_ADD, self._queue, event, expires, step, item, state, source, body, now))
+        return bool(self._change(ADD, self._queue, event, expires, step, item, state, source, body, now))
 
     def forget_steps(self, event: str, prefix: str = "") -> None:
         """Deletes the rows of all steps, or of those whose names begin with ``prefix``. The event's own row and its
@@ -129,13 +129,10 @@ class Results:
 
     def set_own(
         self, event: str, state: FlowState | ResultState, source: str, body: bytes, retention: float = MAX_RETENTION
-    ) -> bool:
-        """Writes the event's own row, and returns whether it had none. The rows expire after ``retention``
-        seconds."""
-        is_first = self.add(event, "", 0, state, source, body, retention)
-        if not is_first:  # Few events have a row already.
+    ) -> None:
+        """Writes the event's own row. The rows expire after ``retention`` seconds."""
+        if not self.add(event, "", 0, state, source, body, retention):  # Few events have a row already.
             self._write_own(SET_OWN, event, state, source, body, retention)
-        return is_first
 
     def swap_own(
         self, event: str, expected_version: tuple[float, str] | None, row: ResultRow, retention: float
@@ -145,7 +142,7 @@ class Results:
         ``expected_version`` has the time and the source of the stored row, or is None if there must be none."""
         expires = time.time() + retention
         if expected_version is None:
-            return bool(self._change(_ADD, self._queue, event, expires, *structs.astuple(row)))
+            return bool(self._change(ADD, self._queue, event, expires, *structs.astuple(row)))
         values = row.state, row.source, row.body, row.at, expires
         return bool(self._change(_SWAP_OWN, *values, self._queue, event, *expected_version))
 
@@ -183,7 +180,7 @@ class Results:
             ((next_event,),) = rows
             event = str(next_event)
             for expires, *columns in self._select(_ROWS_WITH_EXPIRY, self._queue, event):
-                destination._change(_ADD, self._queue, event, expires, *structs.astuple(decode_row(columns)))
+                destination._change(ADD, self._queue, event, expires, *structs.astuple(decode_row(columns)))
             yield event
 
     def forget(self, event: str) -> None:

@@ -9,7 +9,6 @@ from postroom.base.signals import Retry
 from postroom.errors import BrokerError
 from postroom.extend import ResultsTable, ValueRefused, running
 
-from .outcome_rows import OutcomeRows
 from .results import fenced, results
 
 T = TypeVar("T")
@@ -42,10 +41,9 @@ def retry_while_unavailable(operation: Callable[[], T]) -> T:
             attempt.restart_time_limit()
 
 
-def retrying_outcomes(queue: str, epoch: str) -> OutcomeRows:
-    """Returns the queue's ``OutcomeRows`` for use in a handler: its statements are fenced by the epoch of the
-    handler's event, and retried by ``retry_while_unavailable``."""
-    return OutcomeRows(with_retries(fenced(results(queue).table, epoch)), queue)
+def handler_table(queue: str, epoch: str) -> ResultsTable:
+    """Returns the table for a handler, whose statements are retried, and fenced by the epoch of its event."""
+    return with_retries(fenced(results(queue).table, epoch))
 
 
 def with_retries(table: ResultsTable) -> ResultsTable:

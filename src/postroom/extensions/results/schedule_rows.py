@@ -17,7 +17,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import PENDING_SCHEDULES, SCHEDULES
 from postroom.extend import Broker, Transaction, current
 
-from .results import IS_OWN, READ, WRITE, require_results
+from .results import OWN, READ, SET_OWN, WRITE, require_results
 
 FOR_EVER: Final = 1e10
 """A number of seconds that stands for no end."""
@@ -31,16 +31,13 @@ _NO_STATE: Final = 103
 _LAST_CHARACTER: Final = "\U0010ffff"
 
 _COLUMNS: Final = "queue, event, step, item, state, source, body, at, expires"
-_OWN: Final = f"queue = %s AND event = %s AND {IS_OWN}"
-_GET: Final = f"SELECT body, source FROM results WHERE {_OWN}"  # noqa: S608
+_GET: Final = f"SELECT body, source FROM results WHERE {OWN}"  # noqa: S608
 _ADD: Final = f"INSERT INTO results ({_COLUMNS}) VALUES (%s, %s, '', 0, %s, %s, %s, %s, %s) ON CONFLICT DO NOTHING"  # noqa: S608
-_SWAP: Final = f"""
-UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN} AND source = %s
-"""  # noqa: S608
-_DELETE: Final = f"DELETE FROM results WHERE {_OWN} AND source = %s"  # noqa: S608
+_SWAP: Final = f"{SET_OWN} AND source = %s"
+_DELETE: Final = f"DELETE FROM results WHERE {OWN} AND source = %s"  # noqa: S608
 _IN_STATE: Final = "SELECT body, source, at FROM results WHERE queue = %s AND step = '' AND state = %s"
 _CONTAINS: Final = "lower(event) LIKE lower(%s) ESCAPE '!'"
-_SELECT_PENDING: Final = "SELECT event, step, body, source FROM results WHERE queue = %s"
+_SELECT_PENDING: Final = "SELECT event, step, body, source FROM results WHERE queue = %s AND event = %s ORDER BY at"
 _DELETE_PENDING: Final = "DELETE FROM results WHERE queue = %s AND event = %s AND step = %s"
 
 
@@ -125,9 +122,10 @@ class ScheduleRows:
 
     def read_pending(self, name: str) -> list[PendingChange]:
         """Returns the pending changes of one schedule, oldest first."""
-        return _decode_pending_changes(
-            self._select(f"{_SELECT_PENDING} AND event = %s ORDER BY at", PENDING_SCHEDULES, name)
-        )
+        rows = self._select(_SELECT_PENDING, PENDING_SCHEDULES, name)
+        return [
+            PendingChange(str(event), str(step), bytes(body), float(source)) for event, step, body, source in rows
+        ]
 
     def pending_names(self, prefix: str, limit: int) -> list[str]:
         """Returns the first names with this prefix that have pending changes."""
@@ -186,13 +184,6 @@ def add_pending(transaction: Transaction, table: str, name: str, message: Messag
     )
     placeholders = ", ".join([transaction.dialect.mark] * len(values))
     transaction.execute(f"INSERT INTO {table} ({_COLUMNS}) VALUES ({placeholders}, NULL)", values)  # noqa: S608
-
-
-def _decode_pending_changes(rows: list[tuple[Any, ...]]) -> list[PendingChange]:
-    return [
-        PendingChange(name=str(name), event_id=str(step), body=bytes(body), published=float(source))
-        for name, step, body, source in rows
-    ]
 
 
 def _make_like_pattern(text: str) -> str:
