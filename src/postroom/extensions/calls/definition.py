@@ -12,7 +12,7 @@ Steps of flows, schedules, edited dead letters and ``postroom publish`` get thei
 """
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property, update_wrapper
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
@@ -25,7 +25,7 @@ from postroom.base.wire.call_details import SHAPES, details_header, details_in, 
 from postroom.base.wire.codec import to_json
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.errors import WrongPayload
-from postroom.extend import DEFINITION, PublishOptions, Route, current, message_of, messages_of, queues_by_code
+from postroom.extend import DEFINITION, PublishOptions, Route, current, message_of, queues_by_code
 
 from .arguments import Arguments, SingleArgument, are_plain, fields_in
 
@@ -77,10 +77,6 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
 
     def message(self, content: Content, options: PublishOptions) -> Message:
         return message_of(self.route, content, options)
-
-    def messages(self, items: Iterable[Any], options: PublishOptions) -> list[Message]:
-        """Returns a message for each item of ``enqueue_many``."""
-        return messages_of(self.route, map(self.content_of_item, items), options)
 
     def content(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Content:
         """Returns the content for the arguments of a call."""

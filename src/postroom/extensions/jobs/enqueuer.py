@@ -10,7 +10,7 @@ from postroom.base.system.annotations import mark_coroutine_function
 from postroom.base.text.guesses import option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
-from postroom.extend import PublishOptions, Route, asend, in_callers_transaction, refuse_async, send
+from postroom.extend import PublishOptions, Route, asend, in_callers_transaction, messages_of, refuse_async, send
 from postroom.extensions.calls.definition import JobDefinition
 
 from .observer import Observer
@@ -169,7 +169,7 @@ class Enqueuer(Generic[P]):
             raise WrongPayload(f"{self._name}.enqueue_many takes a list of calls, not {calls!r:.80}")
         if self._options.event_id is not None or self._options.replace:
             raise PostroomError(f"{self._name}.enqueue_many gives each job an id of its own: leave out job_id=")
-        return self._definition.messages(calls, self._options)
+        return messages_of(self._route, map(self._definition.content_of_item, calls), self._options)
 
     def _refuse_using(self) -> None:
         if self._options.using is not None:

@@ -53,21 +53,17 @@ def add_job(job: Assignment) -> None:
 
 
 def _queue(shared: object, job: str) -> Queue[Any]:
-    if isinstance(shared, str):
-        return _find_or_declare_queue(shared)
-    if not isinstance(shared, Queue):
+    """Returns the shared queue, and declares it if only a new name is given. Raises DeclarationError."""
+    if isinstance(shared, Queue):
+        return shared
+    if not isinstance(shared, str):
         raise DeclarationError(f"job {job!r}: queue is {shared!r:.80}; give a Queue, or the name of one")
-    return shared
-
-
-def _find_or_declare_queue(name: str) -> Queue[Any]:
-    """Returns the queue of this name, and declares it if it is new. Raises DeclarationError."""
     registry = current().registry
-    queue: Queue[Any] | None = registry.queues.get(name)
+    queue: Queue[Any] | None = registry.queues.get(shared)
     if queue is None:
-        queue = Queue(name)
+        queue = Queue(shared)
         queue.is_implied = True
-    has_own_handler = name in registry.assignments and not queue.is_shared  # which ``_other_jobs`` refuses
+    has_own_handler = shared in registry.assignments and not queue.is_shared  # which ``_other_jobs`` refuses
     if not has_own_handler:
         queue.check_named_by_job()
     return queue
