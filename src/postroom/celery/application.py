@@ -9,6 +9,7 @@ from postroom.errors import SettingsError
 from postroom.extend import current
 
 from .extension import CeleryExtension
+from .loaded_app import loaded_app
 
 
 def load(name: str) -> None:
@@ -49,7 +50,7 @@ _find = cache(find)
 
 
 def publishing_app() -> Celery:
-    """Returns the application that the setting ``celery`` names, or else Celery's current one. Kombu does not tell a
-    transport which application publishes."""
+    """Returns the application that the setting ``celery`` names, or else Celery's current one. It is imported only if
+    this process has none. Kombu does not tell a transport which application publishes."""
     name = current().configuration.celery()
-    return _state.get_current_app() if name is None else _find(name)
+    return _state.get_current_app() if name is None else loaded_app(name) or _find(name)

@@ -163,10 +163,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         Chord(self, header_result_args[0]).begin(header_result_args)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        Chord(self, group_id).set_size(chord_size)
+        Chord(self, group_id).rows.set_size(chord_size)  # Celery calls this just before it publishes the last task.
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        Chord(self, chord_id).add(result.id)
+        Chord(self, chord_id).rows.add_task(result.id)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:

@@ -48,25 +48,17 @@ class Chord:
     def __init__(self, backend: Any, group_id: str) -> None:
         self._backend = backend
         self._id = group_id
-        self._rows = ChordRows(backend.get_key_for_chord(group_id), backend.chord_retention)
+        self.rows = ChordRows(backend.get_key_for_chord(group_id), backend.chord_retention)
 
     def begin(self, header_result_args: Sequence[Any]) -> None:
         """Deletes the rows of an earlier, finished run of the chord, and stores how its header is nested if it
         contains groups. Call it before the header is published."""
-        self._rows.forget_if_finished()  # a frozen chord is applied again, with the same ids
+        self.rows.forget_if_finished()  # a frozen chord is applied again, with the same ids
         members = header_result_args[1]
         # A header that is a generator must not be consumed here, and cannot keep its nesting on Redis either.
         if type(members) in (list, tuple) and any(isinstance(member, GroupResult) for member in members):
             shape = self._backend.app.GroupResult(*header_result_args).as_tuple()
-            self._rows.set_shape(ensure_bytes(self._backend.encode(shape)))
-
-    def set_size(self, size: int) -> None:
-        """Records the size of the header. Celery does that just before it publishes the last task."""
-        self._rows.set_size(size)
-
-    def add(self, task_id: str) -> None:
-        """Makes the chord wait for one more task. A header task calls this before it returns."""
-        self._rows.add_task(task_id)
+            self.rows.set_shape(ensure_bytes(self._backend.encode(shape)))
 
     def count(self, request: Any, state: str, result: Any) -> None:
         """Records how a header task has ended. If it is the last one, publishes the body or fails the chord.
@@ -74,21 +66,21 @@ class Chord:
         A success replaces a failure, so the body of a failed chord runs when its dead letters have been requeued."""
         backend = self._backend
         part = ensure_bytes(backend.encode([request.id, state, backend.encode_result(result, state)]))
-        claimant = self._rows.add_part(
+        claimant = self.rows.add_part(
             request.id, request.group_index, part, has_failed=state in states.PROPAGATE_STATES
         )
-        header = self._rows.ended_header()
+        header = self.rows.ended_header()
         if header is None:
             return
         claim = ChordClaim.FAILURE if header.has_failures else ChordClaim.BODY
-        claim_id = self._rows.claim(claim, claimant)
+        claim_id = self.rows.claim(claim, claimant)
         if claim_id is not None:
             self._end(canvas.maybe_signature(request.chord, app=backend.app), claim, claim_id, header.size)
 
     def _end(self, body: Any, claim: ChordClaim, claim_id: str, size: int) -> None:
         """Publishes the body and deletes the parts. If a header task or the publish has failed, it stores the chord's
         failure and calls its errbacks instead."""
-        parts = [self._backend.decode(part) for part in self._rows.parts()]
+        parts = [self._backend.decode(part) for part in self.rows.parts()]
         if len(parts) < size:  # another delivery of this task has published the body, and deleted the parts
             return
         try:
@@ -110,7 +102,7 @@ class Chord:
                 raise
             if claim is ChordClaim.BODY:  # the claim stays open, for a header task that is requeued
                 return
-        self._rows.finish(claim)
+        self.rows.finish(claim)
 
     def _values(self, parts: list[Any]) -> list[Any]:
         """Returns the results of the header tasks, as the argument of the body. Raises ChordError if one has
@@ -120,7 +112,7 @@ class Chord:
             if state in states.PROPAGATE_STATES:
                 cause = backend.exception_to_python(value)
                 raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
-        if (shape := self._rows.shape()) is not None:
+        if (shape := self.rows.shape()) is not None:
             header = result_from_tuple(backend.decode(shape), backend.app)
             return list(self._value_of(header, {task_id: value for task_id, _, value in parts}))
         return [value for _, _, value in parts]

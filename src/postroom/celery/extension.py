@@ -19,7 +19,7 @@ from postroom.extend import Ending, Extension, Interest, PoolRequest, QueuePolic
 from . import backend_extension, beat, endings
 from .doctor import Doctor
 from .message import TaskMessage
-from .queues import assign_tasks, names, queue_of
+from .queues import assign_tasks, names
 from .revocations import TaskRevocations
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class CeleryExtension(Extension):
             current().extensions.install(TaskRevocations(self.app))
             current().extensions.install(Doctor(self.app))
         for name in names(self.app) if queues is None else queues:
-            self.declare(queue_of(name).name)
+            self.declare(celery_queue(name))
 
     def on_startup(self, startup: Startup, flags: PoolFlags) -> None:
         task_queues = [queue for queue in startup.queues if queue.startswith(CELERY_PREFIX)]

@@ -11,15 +11,10 @@ from types import ModuleType
 from celery import Celery, _state
 from celery.app.utils import find_app
 
-from postroom.extend import current
 
-
-def loaded_app() -> Celery | None:
-    """Returns the application that the setting ``celery`` names if it is imported, or else one that this process has
-    built in its place. Returns None if there is neither, or no such setting."""
-    name = current().configuration.celery()
-    if name is None:
-        return None
+def loaded_app(name: str) -> Celery | None:
+    """Returns the application with this name if it is imported, or else one that this process has built in its place.
+    Returns None if there is neither."""
     try:
         named = _find_imported(name)
     except (ImportError, AttributeError):

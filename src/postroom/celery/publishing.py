@@ -17,11 +17,12 @@ from postroom.base.system.application_log import record_being_logged
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.hidden_arguments import REPRESENTATIONS
 from postroom.base.wire.plain_secrets import refuse_secrets, secret_parameters
+from postroom.base.wire.reserved_names import celery_queue
 from postroom.extend import current, delay_in_seconds, new_message
 
 from . import transactions
 from .message import TaskMessage, body_of, pack
-from .queues import is_urgent, queue_of
+from .queues import declared, is_urgent
 
 LOCKING_BASES: Final = frozenset({"celery_once.tasks", "celery_singleton.singleton"})
 """The modules of the task classes that take a lock in ``apply_async``, and release it when the task has run."""
@@ -33,7 +34,7 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     hiding_options = _inherited_representations(message["headers"]["id"])
     headers = message["headers"] | hiding_options
     properties = message["properties"] | hiding_options
-    route = queue_of(queue)
+    route = declared(celery_queue(queue))
     payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
     task = app.tasks.get(headers["task"])
     if task is not None and secret_parameters(task.run) and not _is_follow_up(headers):

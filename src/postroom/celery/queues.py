@@ -11,7 +11,6 @@ from kombu.common import Broadcast
 
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.message import MAX_BODY_BYTES
-from postroom.base.wire.reserved_names import celery_queue
 from postroom.errors import DeclarationError
 from postroom.extend import (
     Api,
@@ -31,11 +30,6 @@ MAX_RUNS: Final = 3
 SECOND_STEP: Final = 3  # on Redis, the priorities below this one share the first list
 
 _lock = threading.RLock()
-
-
-def queue_of(name: str) -> Queue[TaskMessage]:
-    """Returns the queue for the Celery queue ``name``, and declares it at its first use."""
-    return declared(celery_queue(name))
 
 
 def declared(name: str) -> Queue[TaskMessage]:

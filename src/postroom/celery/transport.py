@@ -11,7 +11,6 @@ from functools import cached_property
 from types import CodeType
 from typing import Any, Final, NoReturn
 
-from celery import Celery
 from kombu import serialization
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
@@ -23,7 +22,6 @@ from postroom.extend import Figures, MissingQueue, broker
 
 from .application import publishing_app
 from .django_setup import apply_settings
-from .loaded_app import loaded_app
 from .publishing import publish_task
 
 PIDBOX: Final = ".pidbox"
@@ -40,17 +38,16 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
     no duplicates: Postroom has already tried for ``publish_timeout``."""
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        apply_settings()
-        with _as_operational_error():
+        with _using_broker():
             if "task" in message["headers"]:
                 message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
                 if "beat" in sys.argv and "celery.apps.beat" in sys.modules:  # Celery does this itself since 5.7
                     message["headers"].setdefault("celery_beat_task", True)
                 for queue in self._route(message["headers"]["task"], exchange, routing_key):
-                    publish_task(_app(), queue, message)
+                    publish_task(publishing_app(), queue, message)
             elif exchange.endswith(PIDBOX):
                 self._control(message)
-            elif exchange != _app().conf.event_exchange:  # nobody can monitor these, as doctor says
+            elif exchange != publishing_app().conf.event_exchange:  # nobody can monitor these, as doctor says
                 raise PostroomError(
                     f"the message for {exchange or routing_key!r} is not a task in Celery's protocol 2, and "
                     "postroom:// carries nothing else: use queue_json_publish, or a connection to another broker"
@@ -62,7 +59,7 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
         if not exchange:
             return [routing_key]
         # On a real broker it is the workers that bind the queues of task_queues.
-        for queue in list(_app().amqp.queues.values()):
+        for queue in list(publishing_app().amqp.queues.values()):
             if any(binding.exchange and binding.exchange.name == exchange for binding in (queue, *queue.bindings)):
                 if isinstance(queue, Broadcast):
                     raise PostroomError(
@@ -101,7 +98,7 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
 
         content_type = message["content-type"]
         command = serialization.loads(message["body"], content_type, message["content-encoding"], [content_type])
-        replies = answer(_app(), command)
+        replies = answer(publishing_app(), command)
         if "reply_to" not in command:
             return
         for node, reply in replies.items():
@@ -116,8 +113,7 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
 
     def queue_purge(self, queue: str, **options: Any) -> int:
         """Deletes the ready and the delayed tasks. Dead letters stay."""
-        apply_settings()
-        with _as_operational_error():
+        with _using_broker():
             try:
                 return broker().purge(celery_queue(queue))
             except MissingQueue:
@@ -193,8 +189,7 @@ class _RedisClientStandIn:
         return _figures(name).ready
 
     def ping(self) -> bool:
-        apply_settings()
-        with _as_operational_error():
+        with _using_broker():
             broker().delayed()
         return True
 
@@ -211,15 +206,9 @@ def _uses_missing_command(code: CodeType) -> bool:
     return any(_uses_missing_command(inner) for inner in code.co_consts if isinstance(inner, CodeType))
 
 
-def _app() -> Celery:
-    """Returns the publishing application, and imports it only if this process has none."""
-    return loaded_app() or publishing_app()
-
-
 def _figures(queue: str) -> Figures:
     """Returns the figures of a Celery queue. One that nobody has used yet is empty."""
-    apply_settings()
-    with _as_operational_error():
+    with _using_broker():
         try:
             return broker().figures(celery_queue(queue))
         except MissingQueue:
@@ -234,7 +223,9 @@ def _refuse_to_consume(queue: str) -> NoReturn:
 
 
 @contextmanager
-def _as_operational_error() -> Iterator[None]:
+def _using_broker() -> Iterator[None]:
+    """Loads the project's settings, and turns BrokerError into kombu's OperationalError."""
+    apply_settings()
     try:
         yield
     except BrokerError as error:

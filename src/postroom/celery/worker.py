@@ -79,9 +79,11 @@ class TaskRunner:
             endings.revoke(task, request, "expired")
             raise TooLate("it has expired")
         if signals.task_received.receivers:
-            from .request import ReceivedRequest  # it imports Celery's whole worker
+            from celery.worker.request import Request  # it imports Celery's whole worker
 
-            received = ReceivedRequest(task, request, message, self._accept)
+            envelope = envelope_of(message, self._accept)
+            envelope.delivery_info = request["delivery_info"]
+            received = Request(envelope, app=task.app, task=task, hostname=request["hostname"], headers=request)
             signals.task_received.send(sender=self._sender, request=received)
             request = received.request_dict  # as in Celery, the task sees what the receivers have changed
         attempt.max_attempts = 1  # from here on it has started, even if Celery then fails to store its result
