@@ -1,5 +1,6 @@
 """Payload types that are built from pydantic models, in a queue and in its worker's annotation."""
 
+from functools import singledispatch
 from typing import Annotated, Literal
 
 import pydantic
@@ -49,3 +50,22 @@ def test_payloads_arrive_as_models(postroom, declared_by, kind, payloads):
         queue_json_publish(queue, payload)
     postroom.drain()
     assert arrived == payloads
+
+
+def test_singledispatch_chooses_a_function_for_each_type(postroom):
+    pets = Queue("pets", Pet)
+    fed = []
+
+    @assign_queue(pets)
+    @singledispatch
+    def feed(pet: Pet) -> None:
+        fed.append("anything")
+
+    @feed.register
+    def feed_dog(pet: Dog) -> None:
+        fed.append("a bone")
+
+    queue_json_publish(pets, Cat())
+    queue_json_publish(pets, Dog())
+    postroom.drain()
+    assert fed == ["anything", "a bone"]
