@@ -69,7 +69,8 @@ def add_worker_size_and_grace(parser: Any) -> None:
         metavar="SECONDS",
         type=seconds,
         help=f"time for running jobs to finish at shutdown. By default it is {DEFAULT_GRACE:g}, or the "
-        "longest timeout that a job declares, up to an hour. Celery's tasks get an hour",
+        "longest timeout that a job declares, up to an hour. Celery's tasks, and Django's tasks without a "
+        "timeout, get an hour",
     )
 
 

@@ -70,7 +70,7 @@ def add_options(parser: Any) -> None:
         metavar="SECONDS",
         type=seconds,
         help=f"time for running jobs to finish at shutdown; by default {DEFAULT_GRACE:g}, "
-        "or unlimited while a Celery task runs",
+        "or unlimited while a Celery task runs, or a Django task without a timeout",
     )
     parser.add_argument(
         "--kill-after",
