@@ -43,9 +43,9 @@ def application_for(args: Any) -> str:
     return app
 
 
-def broker_for(args: Any) -> Broker:
+def broker_for(args: Any, queue: str | None = None) -> Broker:
     """Returns the broker, after configuring the command's log and importing the application if one is named.
-    Raises PostroomError."""
+    Raises PostroomError, and UnknownQueue if ``queue`` does not exist."""
     _configure_log()
     current = settings_for(args)
     if current.app is not None:
@@ -56,16 +56,11 @@ def broker_for(args: Any) -> Broker:
     current_broker = runtime.broker()
     if current_broker.file is not None:
         _check_file(current_broker.file, current)
+    if queue is not None:
+        from postroom.operate.queue_names import require_queue
+
+        require_queue(current_broker, queue)
     return current_broker
-
-
-def broker_with_queue(args: Any) -> Broker:
-    """Returns the broker, and raises UnknownQueue if the queue ``args.name`` does not exist."""
-    from postroom.operate.queue_names import require_queue
-
-    broker = broker_for(args)
-    require_queue(broker, args.name)
-    return broker
 
 
 def _configure_log() -> None:

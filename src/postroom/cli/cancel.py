@@ -19,7 +19,7 @@ from postroom.brokers.base import Broker
 from postroom.operate.events.abbreviations import abbreviates, names_another_event
 from postroom.operate.events.cancel import cancel_waiting_event
 
-from .app_and_broker import broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 
 MAX_DELAYED = 10_000  # if more events are delayed, ids must be given in full
@@ -34,7 +34,7 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> int:
     """Cancels the events, and records that in the audit log. Returns exit status 1 if any has started or does not
     exist."""
-    broker = broker_with_queue(args)
+    broker = broker_for(args, args.name)
 
     def act(id: str) -> bool | None:
         outcome = cancel_waiting_event(broker, args.name, id)

@@ -46,7 +46,7 @@ from postroom.operate.events.dead import (
 )
 from postroom.operate.events.time_range import TimeRange
 
-from .app_and_broker import broker_for, broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import confirmed, positive
@@ -95,7 +95,7 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> int:
     _check_arguments(args)
     time_range = announce_time_range(args)
-    broker = broker_for(args) if args.name is None else broker_with_queue(args)
+    broker = broker_for(args, args.name)
     if args.action == "list":
         return _list(broker, args, time_range)
     if args.action == "show":

@@ -35,7 +35,7 @@ from postroom.operate.events.flows import (
 )
 from postroom.operate.queue_names import known_queues
 
-from .app_and_broker import broker_for, broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .input import positive
 from .output import section, table
@@ -63,16 +63,15 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
+    if args.rewind is not None and args.id is None:
+        raise PostroomError("--rewind is for one flow: give its queue and its whole id")
+    broker = broker_for(args, args.name)
     if args.rewind is not None:
-        if args.id is None:
-            raise PostroomError("--rewind is for one flow: give its queue and its whole id")
-        broker = broker_with_queue(args)
         rewind_to_step(broker, args.name, args.id, args.rewind)
         record(broker, args, "rewind", args.name, f"rewound {args.id} of {args.name} to step {args.rewind}")
         return show(f"{safe(args.id)} runs again from step {safe(args.rewind)}")
     if args.name is None:
-        return _show_counts(broker_for(args), args)
-    broker = broker_with_queue(args)
+        return _show_counts(broker, args)
     return _list(broker, args) if args.id is None else _show(broker, args)
 
 

@@ -31,7 +31,6 @@ from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
 from postroom.operate.events.words import describe_closure, hit_phase
-from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
 from .output import indent_lines, section
@@ -48,9 +47,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    broker = broker_for(args)
-    if args.name:
-        require_queue(broker, args.name)
+    broker = broker_for(args, args.name or None)
     story = find_event_story(broker, args.name, args.id, TIMEOUT)
     if story.now is None:
         raise PostroomError(" ".join([f"nothing is known about the job {story.id!r}.", *story.gaps]))

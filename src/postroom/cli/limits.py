@@ -14,7 +14,7 @@ from postroom.core.queues.roles import role_of
 from postroom.operate import limits
 from postroom.operate.limits import KeyLimits, LimitValues, QueueLimits, describe_limit
 
-from .app_and_broker import broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import positive
@@ -46,7 +46,7 @@ def run(args: Any) -> None:
     values = limits.parse_values(vars(args))
     if args.remove_unused and (values or args.key is not None):
         raise UsageError("--remove-unused concerns all keys: give it without a key, a limit or a rate")
-    broker = broker_with_queue(args)
+    broker = broker_for(args, args.name)
     store = limits.require_controls(broker, args.name)
     key = None if args.key is None else limits.find_key(store, args.name, args.key)
     confirmation = change_and_record(broker, args, values) if values else ""

@@ -13,7 +13,7 @@ from postroom.base.text.printable import safe, show
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.errors import PostroomError
 
-from .app_and_broker import broker_for, broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import command_actor
 from .errors import UsageError
 from .input import positive
@@ -47,7 +47,7 @@ def run(args: Any) -> None:
     if args.key is not None:
         if args.wait:
             raise UsageError("--wait concerns whole queues: give it without --key")
-        broker = broker_with_queue(args)
+        broker = broker_for(args, args.name)
         confirmation = change_and_record(broker, args, {Setting.PAUSED: True})
         pauses.await_key_pause(broker, name)
         show(f"{confirmation}; to resume: {resume_command(name, args.key)}")

@@ -24,7 +24,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import event_of
 from postroom.base.wire.message import Message
 
-from .app_and_broker import broker_with_queue
+from .app_and_broker import broker_for
 from .input import positive
 from .output import table
 
@@ -39,7 +39,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    broker = broker_with_queue(args)
+    broker = broker_for(args, args.name)
     if args.delayed:
         _show_delayed(args, broker.peek_delayed(args.name, args.n))
         return

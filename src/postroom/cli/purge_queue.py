@@ -13,15 +13,13 @@ from typing import Any
 
 from postroom.base.formatting import pluralize
 from postroom.base.text.printable import show
-from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import IncompletePurge
-from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.operate.events.cancel import purge_dead_letters, purge_queue
-from postroom.operate.queue_names import require_queue
+from postroom.operate.queue_names import existing_figures, require_queue
 
-from .app_and_broker import application_for, broker_for, broker_with_queue
+from .app_and_broker import application_for, broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import confirmed
@@ -46,7 +44,7 @@ def run(args: Any) -> int:
     if args.all:
         application_for(args)  # the broker may have the queues of other applications too
         broker = broker_for(args)
-        queues = _read_existing_figures(broker)
+        queues = existing_figures(broker, sorted(queue.name for queue in registry.queues()))
     else:
         broker = broker_for(args)
         if args.dead or not broker.has_foreign_queue(args.name):
@@ -79,7 +77,7 @@ def _remove(args: Any) -> int:
 
     if args.all or args.dead:
         raise UsageError("--remove deletes one whole queue, so it cannot be combined with --all or --dead")
-    broker = broker_with_queue(args)
+    broker = broker_for(args, args.name)
     leftovers = find_leftovers(broker, args.name)
     if not confirmed(f"Remove {leftovers} permanently?", yes=args.yes):
         show("nothing was deleted", file=sys.stderr)
@@ -93,14 +91,3 @@ def _remove(args: Any) -> int:
     record(broker, args, "purge", args.name, f"removed {leftovers}")
     show(f"removed {leftovers}")
     return 0
-
-
-def _read_existing_figures(broker: Broker) -> dict[str, Figures]:
-    """Returns the figures of the application's queues, without those that the broker does not have yet."""
-    figures_by_queue = {}
-    for name, figures in broker.all_figures(sorted(queue.name for queue in registry.queues())).items():
-        if isinstance(figures, Figures):
-            figures_by_queue[name] = figures
-        elif not isinstance(figures, MissingQueue):
-            raise figures
-    return figures_by_queue

@@ -10,7 +10,7 @@ from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import safe, show
 from postroom.base.wire.reserved_names import ALL_QUEUES
 
-from .app_and_broker import broker_for, broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import command_actor
 from .pause_targets import add_target, find_queues, resume_queue_command, target_name
 
@@ -27,7 +27,7 @@ def run(args: Any) -> None:
 
     name = target_name(args)
     if args.key is not None:
-        broker = broker_with_queue(args)
+        broker = broker_for(args, args.name)
         show(change_and_record(broker, args, {Setting.PAUSED: None}))
         queues = [name]
     else:

@@ -9,7 +9,7 @@ from postroom.base.formatting import pluralize
 from postroom.base.text.printable import show
 from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
 
-from .app_and_broker import broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .cancel import for_each_id
 from .errors import UsageError
@@ -30,7 +30,7 @@ def run(args: Any) -> int:
 
     if args.all == bool(args.ids):
         raise UsageError("which jobs? postroom retry takes ids or --all")
-    broker = broker_with_queue(args)
+    broker = broker_for(args, args.name)
     if args.ids:
 
         def make_due(id: str) -> bool:

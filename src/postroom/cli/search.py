@@ -36,7 +36,6 @@ from postroom.operate.events.query import SearchQuery, SearchResult
 from postroom.operate.events.search import search_events
 from postroom.operate.events.state_filter import OUTCOME_CHOICES, SEARCH_STATES, STATE_CHOICES, history_states
 from postroom.operate.events.words import hit_phase
-from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
@@ -101,9 +100,7 @@ def run(args: Any) -> int:
     if args.slowest and (args.action or not history_states(args.state or SEARCH_STATES)):
         raise UsageError("--slowest finds only finished attempts: leave it out, or leave out --state and the action")
     time_range = announce_time_range(args)
-    broker = broker_for(args)
-    if args.queue:
-        require_queue(broker, args.queue)
+    broker = broker_for(args, args.queue or None)
     states = tuple(args.state or SEARCH_STATES)
     if args.outcome or args.release:
         states = history_states(states)

@@ -11,7 +11,7 @@ from typing import Any
 from postroom.base.text.printable import safe, show
 from postroom.operate.events.interventions import stop_running_event
 
-from .app_and_broker import broker_with_queue
+from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 
 
@@ -23,7 +23,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Asks the consumers to stop the events, and returns exit status 1 if any cannot be stopped."""
-    broker = broker_with_queue(args)
+    broker = broker_for(args, args.name)
     status = 0
     for event in args.ids:
         if stop_running_event(broker, args.name, event):

@@ -15,13 +15,13 @@ from postroom.base.policy.report import ConsumerReport
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Figures, MissingQueue
+from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.merged_reports import expanded
 from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, ReportQuestion
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError
 from postroom.operate.events.audit import Actor, AuditEntry, latest_pauses, record_change
-from postroom.operate.queue_names import known_queues, with_parts
+from postroom.operate.queue_names import existing_figures, known_queues, with_parts
 
 CONFIRM_TIMEOUT: Final = 5.0
 """Seconds in which the workers must confirm a pause."""
@@ -146,12 +146,9 @@ class PauseWatch:
         if not self._queues and not self._broker.lists_queues:
             unknown.append("RabbitMQ cannot list its queues, so name the application with --app to count its workers")
         unconfirmed = []
-        for queue, figures in self._broker.all_figures(queues).items():
-            if isinstance(figures, Figures):
-                if not self._is_confirmed(queue, figures, reports_by_queue[queue]):
-                    unconfirmed.append(queue)
-            elif not isinstance(figures, MissingQueue):
-                raise figures
+        for queue, figures in existing_figures(self._broker, queues).items():
+            if not self._is_confirmed(queue, figures, reports_by_queue[queue]):
+                unconfirmed.append(queue)
         if unconfirmed:
             others = f" and {pluralize(len(unconfirmed) - 1, 'other queue')}" if unconfirmed[1:] else ""
             unknown.append(

@@ -26,17 +26,16 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import Outcome
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.publish.messages import PublishOptions
 from postroom.core.publish.publish import publish_json
 from postroom.core.queues import registry
 from postroom.core.queues.deleted_events import MAX_REPORTED
-from postroom.errors import BrokerError, PostroomError, WrongPayload
+from postroom.errors import PostroomError, WrongPayload
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import find_results
-from postroom.operate.queue_names import known_queues
+from postroom.operate.queue_names import existing_figures, known_queues
 
 from .abbreviations import abbreviates, names_another_event
 from .contents import event_fingerprint
@@ -90,11 +89,11 @@ def choose_dead_letters(
     if name is not None:
         choosers.append(lambda message: fnmatchcase(h.name_of(message.headers), name))
     if error is not None:
-        choosers.append(_choose_by_error(error))
+        choosers.append(partial(_has_error, error.casefold()))
     if payload is not None:
         choosers.append(_choose_by_payload(payload, whole=whole))
     if group is not None:
-        choosers.append(_choose_by_group(group))
+        choosers.append(partial(_is_in_group, group))
 
     def meets_all(message: Message) -> bool:
         return all(choose(message) for choose in choosers)
@@ -108,25 +107,14 @@ def with_id(*ids: str) -> LetterChooser:
     return choose_dead_letters(ids=ids)
 
 
-def _choose_by_error(text: str) -> LetterChooser:
-    """Returns a chooser of the letters whose reason or last error contains ``text``, ignoring case."""
-    folded_text = text.casefold()
-
-    def choose(message: Message) -> bool:
-        errors = f"{h.text(message.headers, h.REASON)}\n{h.text(message.headers, h.LAST_ERROR)}"
-        return folded_text in errors.casefold()
-
-    return choose
+def _has_error(folded_text: str, message: Message) -> bool:
+    errors = f"{h.text(message.headers, h.REASON)}\n{h.text(message.headers, h.LAST_ERROR)}"
+    return folded_text in errors.casefold()
 
 
-def _choose_by_group(group_id: str) -> LetterChooser:
-    """Returns a chooser of the letters whose ``error_group_id`` is ``group_id``."""
-
-    def choose(message: Message) -> bool:
-        headers = message.headers
-        return error_group_id(h.text(headers, h.REASON), h.name_of(headers), h.step_of(headers)) == group_id
-
-    return choose
+def _is_in_group(group_id: str, message: Message) -> bool:
+    headers = message.headers
+    return error_group_id(h.text(headers, h.REASON), h.name_of(headers), h.step_of(headers)) == group_id
 
 
 def _choose_by_payload(text: str, whole: bool) -> LetterChooser:
@@ -287,14 +275,7 @@ def queues_with_dead_letters(broker: Broker) -> list[str]:
     names = known_queues(broker)
     if not names:
         raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
-    queues = []
-    for queue, figures in broker.all_figures(names).items():
-        if isinstance(figures, BrokerError):
-            if not isinstance(figures, MissingQueue):
-                raise figures
-        elif figures.dead:
-            queues.append(queue)
-    return queues
+    return [queue for queue, figures in existing_figures(broker, names).items() if figures.dead]
 
 
 def error_group_id(reason: str, name: str = "", step: str = "") -> str:

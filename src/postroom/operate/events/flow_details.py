@@ -29,7 +29,6 @@ from postroom.extensions.flows.record import FlowRecord, stored_in
 from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS, failed_steps, timeline
 from postroom.extensions.results.flow_rows import require_flow_rows
 from postroom.extensions.results.outcomes import stored_outcome
-from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import ENDED
 
 from .calls import DisplayedCall, describe_call
@@ -244,7 +243,7 @@ def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
     row = require_flow_rows(broker, queue).one(flow.id)
     if row is not None and row.state in ENDED:  # It has ended meanwhile, which deletes its steps and its payload.
         return inspect_flow(broker, queue, flow.id)
-    start_event = None if row is None else _decode_start_event(row)
+    start_event = None if row is None else stored_in(row).record.event
     if start_event is None:
         return FlowDetails(flow, steps, event)
     return FlowDetails(flow, steps, event, published=start_event.published, body=start_event.body)
@@ -391,9 +390,5 @@ def flow_start_events(
     for state, name in STATES.items():
         if name in states:
             for flow_id, row in flow_rows.flows(state, limit):
-                events[flow_id] = _decode_start_event(row)
+                events[flow_id] = stored_in(row).record.event
     return events
-
-
-def _decode_start_event(row: ResultRow) -> Message | None:
-    return stored_in(row).record.event

@@ -163,7 +163,10 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
         raise PostroomError(
             f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(step_times))}"
         )
-    event = flow.record.event or _event_from_dead_letter(broker, queue, flow_id)
+    event = flow.record.event
+    if event is None:  # Release 0.2 stored the event only while the flow waited.
+        letter = broker.dead_letter(queue, flow_id)
+        event = None if letter is None else template(letter)
     if event is None:
         raise PostroomError(
             f"{refusal} until its sleep has ended, because an earlier version of Postroom began that sleep"
@@ -199,14 +202,6 @@ def _read_checkpoints(store: FlowStore, flow_id: str, record: FlowRecord) -> lis
             checkpoints.append(start_row)
     checkpoints += [row for row in rows if not row.item and not row.step.startswith(ONCE)]
     return checkpoints
-
-
-def _event_from_dead_letter(broker: Broker, queue: str, flow_id: str) -> Message | None:
-    """Returns the event of a dead flow of release 0.2, which stored the event only while the flow waited."""
-    letter = broker.dead_letter(queue, flow_id)
-    if letter is None:
-        return None
-    return template(letter)
 
 
 def count_flows(

@@ -14,10 +14,9 @@ from postroom.errors import PostroomError
 from postroom.extensions.locate import EventFacts, find_closure
 from postroom.extensions.results.outcomes import stored_outcome
 
-from .held import ask_for_details
 from .output import read_output
 from .state_filter import HISTORY
-from .story import EventStory, event_story, may_be_event
+from .story import EventStory, ask_for_details, event_story, may_be_event
 
 MAX_AGE: Final = 300.0
 """Seconds after which a story is read again anyway, because RabbitMQ does not show every change."""

@@ -14,6 +14,8 @@ from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import MissingQueue
+from postroom.brokers.questions import DetailsQuestion
 from postroom.core.history.attempt import LogLine, RecordedAttempt, deciding
 from postroom.core.history.store import store_of
 from postroom.core.queues.roles import role_of
@@ -25,7 +27,6 @@ from postroom.operate.queue_names import known_queues
 from .abbreviations import abbreviates
 from .calls import DisplayedCall, describe_call
 from .dead import find_replacement
-from .held import ask_for_details
 from .hits import SearchHit, event_hit, finished_hit
 from .output import OutputTail, read_output
 from .query import SearchQuery, SearchResult
@@ -162,6 +163,15 @@ def event_story(
     return story
 
 
+def ask_for_details(broker: Broker, queue: str, event_id: str) -> HeldEventReport | None:
+    """Returns the answer of the consumer that holds an event, or None if none reports it. Raises BrokerError."""
+    try:
+        answers = broker.ask_until(DetailsQuestion(queue, event_id), HeldEventReport)
+    except MissingQueue:
+        return None
+    return next((answer for answer in answers if isinstance(answer, HeldEventReport)), None)
+
+
 def _add_result(story: EventStory, facts: EventFacts) -> None:
     if facts.stored is None:
         return
@@ -295,9 +305,14 @@ def _final_hits(story: EventStory, facts: EventFacts) -> list[SearchHit]:
 def find_event_story(broker: Broker, queue: str, prefix: str, seconds: float) -> EventStory:
     """Returns the story of the event whose id is this text, or else begins with it. ``queue`` may be empty. Raises
     PostroomError if there are several."""
-    key = _resolve_prefix(broker, queue, prefix, seconds)
-    if key is not None:
-        queue, event_id = key
+    keys = sorted(_find_by_index(broker, queue, prefix) or _find_by_search(broker, queue, prefix, seconds))
+    if len(keys) > 1:
+        examples = " and ".join(f"{event_id!r} of {name}" for name, event_id in keys[:2])
+        queues = {name for name, _ in keys}
+        advice = "more of the id" if len(queues) == 1 else "the queue and more of the id"
+        raise PostroomError(f"several jobs match, {examples} among them: give {advice}")
+    if keys:
+        queue, event_id = keys[0]
         return event_story(broker, queue, event_id, seconds)
     if queue:
         return event_story(broker, queue, prefix, seconds)
@@ -305,26 +320,12 @@ def find_event_story(broker: Broker, queue: str, prefix: str, seconds: float) ->
 
 
 def _story_of_unknown_event(broker: Broker, event_id: str) -> EventStory:
-    """Returns the story of an event that ``_resolve_prefix`` has not found, which has only gaps."""
+    """Returns the story of an event that was not found, which has only gaps."""
     try:
         gaps = store_of(broker).gaps(None, time_in_id(event_id) or 0.0)
         return EventStory("", event_id, gaps=describe_gaps(gaps) + outbox_gaps())
     except PostroomError as error:
         return EventStory("", event_id, gaps=[f"The job may have ended, but the history could not be read: {error}"])
-
-
-def _resolve_prefix(broker: Broker, queue: str, prefix: str, seconds: float) -> EventKey | None:
-    """Returns the queue and the whole id of the event whose id is this text, or else begins with it; None if there is
-    none. An empty ``queue`` searches all. Raises PostroomError if there are several."""
-    keys = sorted(_find_by_index(broker, queue, prefix) or _find_by_search(broker, queue, prefix, seconds))
-    if not keys:
-        return None
-    if len(keys) == 1:
-        return keys[0]
-    examples = " and ".join(f"{event_id!r} of {name}" for name, event_id in keys[:2])
-    queues = {name for name, _ in keys}
-    advice = "more of the id" if len(queues) == 1 else "the queue and more of the id"
-    raise PostroomError(f"several jobs match, {examples} among them: give {advice}")
 
 
 def _find_by_index(broker: Broker, queue: str, event_id: str) -> set[EventKey]:
