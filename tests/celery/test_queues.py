@@ -30,7 +30,8 @@ def test_the_queues_of_settings_routes_and_tasks_are_found() -> None:
 @pytest.mark.usefixtures("own_registry")
 def test_celerys_settings_say_what_the_history_keeps() -> None:
     CeleryExtension(app_with(postroom_search_by=["kwargs.order"], postroom_keep_details=True)).declare("celery.kept")
-    assert (declared("celery.kept").search_by, declared("celery.kept").keep_details) == (("kwargs.order",), True)
+    assert declared("celery.kept").search_by == ("kwargs.order",)
+    assert detail_rule_of(assignments()["celery.kept"]).level == "all"
 
 
 @pytest.mark.usefixtures("own_registry")

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from postroom import Queue, assign_queue, flow, job
+from postroom.core.queues.detail_rules import detail_rule_of
 from postroom.core.queues.option_table import DEFAULTS, OPTIONS, Api, Scope, option_names
 from postroom.core.queues.options import HandlerOptions
 from postroom.errors import DeclarationError
@@ -30,6 +31,15 @@ def test_a_signature_has_the_options_and_defaults_of_the_table(api, function, ot
     for name in set(option_names(api)) - {"queue"}:
         assert parameters[name].default in (DEFAULTS[name], msgspec.UNSET)
         assert f" {name}: " in function.__doc__ or f"``{name}``" in function.__doc__
+
+
+@pytest.mark.parametrize(("options", "level"), [({}, "all"), ({"keep_details": False}, "nothing")])
+def test_the_shown_defaults_of_a_queue_leave_the_details_to_the_setting(monkeypatch, options, level):
+    monkeypatch.setenv("POSTROOM_KEEP_DETAILS", "all")
+    _, _, *parameters = inspect.signature(Queue).parameters.values()
+    queue = Queue("report", **{parameter.name: parameter.default for parameter in parameters} | options)
+    assign_queue(queue)(lambda payload: None)
+    assert detail_rule_of(find_assignment("report")).level == level
 
 
 def test_the_typed_options_of_job_are_those_of_the_table():

@@ -52,7 +52,7 @@ def detail_rule_of(assignment: Assignment) -> DetailRule:
 
 def _project_level(assignment: Assignment) -> DetailLevel:
     """Returns the setting's level, or ``NOTHING`` where the setting does not apply."""
-    if assignment.specification.given.get("keep_details") is False:
+    if assignment.specification["keep_details"] is False:
         return DetailLevel.NOTHING
     if assignment.declared_by is DeclaredBy.POSTROOM:  # They carry mail, tokens and visits, and cannot opt out.
         return DetailLevel.NOTHING

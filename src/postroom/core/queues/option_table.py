@@ -241,7 +241,7 @@ _TABLE: Final = (
         refusals={Api.TASK: "a task's positional arguments are stored without their names; use @job"},
         also_for=(Api.CELERY,),
     ),
-    Option("keep_details", False, parse.flag, Scope.QUEUE, Merge.INHERIT, also_for=(Api.CELERY,), for_steps=True),
+    Option("keep_details", None, parse.flag, Scope.QUEUE, Merge.INHERIT, also_for=(Api.CELERY,), for_steps=True),
     Option("burst", (120.0, 240.0), parse.thresholds, Scope.HANDLER, Merge.AGREE),
     Option("steady", (30.0, 60.0), parse.thresholds, Scope.HANDLER, Merge.AGREE),
 )

@@ -74,7 +74,7 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     fair_by: KeyOption[P] | None
     priorities: bool
     search_by: str | Sequence[str]
-    keep_details: bool
+    keep_details: bool | None
 
 
 class LimitOptions(TypedDict, total=False):
@@ -354,7 +354,6 @@ class Queue(Route[P]):
         """Whether the events are the steps of a flow with ``limit_by``. They take turns if the broker can do that."""
         self.priorities: bool = specification["priorities"]
         self.search_by: tuple[str, ...] = ()
-        self.keep_details = False
         self.is_shared = False
         """Whether jobs share the queue, so that each event must name its job."""
         self.is_implied = False
@@ -373,7 +372,7 @@ class Queue(Route[P]):
             self.order = PayloadKey(self.name, "order_by", options["order_by"], payload)
         self._set_uniqueness()
         limits = _make_limits(options["limit"], options["rate"])
-        self._set_keys(options["limit_by"], options["fair_by"], options["unique_by"], limits)
+        self._set_keys(limits)
         total = _make_limits(options["total_limit"], options["total_rate"])
         if options["limit_by"] is None or self.counted_by is None:
             total = self._combine_limits(limits, total)
@@ -421,22 +420,18 @@ class Queue(Route[P]):
             )
 
     def set_history(self, specification: Specification) -> None:
-        """Sets ``search_by`` and ``keep_details``. Raises DeclarationError if the payload lacks one of the fields."""
+        """Sets ``search_by``. Raises DeclarationError if the payload lacks one of the fields."""
         # The paths have the names in the JSON. Only dataclasses and TypedDicts are sure to use the same.
         if hasattr(self.payload, "__dataclass_fields__") or is_typeddict(self.payload):
             for path in {*specification["search_by"]} - {"."}:
                 check_field(self.name, "search_by", path.partition(".")[0], self.payload)
         self.search_by = specification["search_by"]
-        self.keep_details = specification["keep_details"]
 
-    def _set_keys(
-        self,
-        limit_by: KeyOption[Any] | None,
-        fair_by: KeyOption[Any] | None,
-        unique_by: KeyOption[Any] | None,
-        limits: StartLimits,
-    ) -> None:
+    def _set_keys(self, limits: StartLimits) -> None:
         """Sets the key that ``limit`` and ``rate`` count, and the one that takes turns. Raises DeclarationError."""
+        limit_by = self.specification["limit_by"]
+        fair_by = self.specification["fair_by"]
+        unique_by = self.specification["unique_by"]
         self.counted_by = self.unique_by
         # One line then serves both options, which every broker can enforce.
         self.counts_unique_key = limit_by is not None and limit_by == unique_by and limits.at_once <= 1
