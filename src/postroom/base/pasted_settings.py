@@ -1,6 +1,7 @@
 """Refuses settings that were pasted with other text, and rewrites the URLs of other programs."""
 
 import re
+from pathlib import Path
 from typing import Final
 
 from postroom.errors import SettingsError
@@ -88,8 +89,6 @@ def _normalize_server_url(url: str) -> str:
 
 
 def _resolve_sqlite_url(url: str, base: str) -> str:
-    from pathlib import Path
-
     path, has_options, _ = url.removeprefix("sqlite:").removeprefix("//").removeprefix("/").partition("?")
     if path in (":memory:", "file::memory:"):
         raise SettingsError(

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from enum import StrEnum
+from importlib.util import find_spec
 from typing import Any, Final
 
 from msgspec import Struct
@@ -155,8 +156,6 @@ def _parse_live_secret(value: object, source: str) -> str:
 
 
 def _parse_encryption_keys(value: object, source: str) -> tuple[str, ...]:
-    from importlib.util import find_spec
-
     entries = value if isinstance(value, list | tuple) else [value]
     keys: list[str] = []
     for entry in entries:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -194,13 +195,11 @@ def _add_namespace_to_file(url: str, namespace: str) -> str:
     if stem.endswith(f".{namespace}"):
         return url
     new_url = f"{stem}.{namespace}.{suffix}"
-    if suffix == namespace and suffix not in ("db", "sqlite", "sqlite3"):
-        from pathlib import Path
-
-        # A name without an extension ends in its namespace. Releases up to 0.3 added it again, and a file that
-        # they have created stays in use.
-        if not Path(new_url.removeprefix("sqlite:///")).exists():
-            return url
+    # A name without an extension ends in its namespace. Releases up to 0.3 added it again, and a file that they have
+    # created stays in use.
+    ends_in_namespace = suffix == namespace and suffix not in ("db", "sqlite", "sqlite3")
+    if ends_in_namespace and not Path(new_url.removeprefix("sqlite:///")).exists():
+        return url
     return new_url
 
 

@@ -7,6 +7,7 @@ Fernet's, and holds the JSON ``[type, value]``.
 import base64
 import re
 import sys
+import traceback
 from collections.abc import Callable
 from functools import lru_cache, wraps
 from typing import Any, Final, ParamSpec, TypeVar
@@ -64,11 +65,9 @@ def clears_frames(function: Callable[P, R]) -> Callable[P, R]:
 def _clear_frames(error: BaseException, outer_error: BaseException | None) -> None:
     """Clears the frames of an error and of its causes, up to ``outer_error``, which the caller was already
     handling."""
-    from traceback import clear_frames  # A process that only publishes does without it.
-
     chain = [error]
     for link in chain:
-        clear_frames(link.__traceback__)
+        traceback.clear_frames(link.__traceback__)
         if link.__suppress_context__:
             link.__context__ = None  # A validation error has its input.
         for cause in (link.__cause__, link.__context__):

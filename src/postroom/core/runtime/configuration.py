@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
@@ -194,8 +195,6 @@ class Configuration:
 
     def settings_without_broker(self) -> Settings:
         """Works like ``settings``, but leaves ``broker`` as it was given, so that it need not be usable."""
-        from pathlib import Path
-
         base = self._base_dir or self._current_folder()
         values: dict[str, object] = {}
         sources = {"base_dir": self._configured_by}
@@ -273,10 +272,6 @@ class Configuration:
             self._keys_given = value
         return self._keys
 
-    def awaits_django(self) -> bool:
-        """Returns whether a Django project is being imported, whose settings have not been applied yet."""
-        return self._base_dir is None and "django.apps" in sys.modules and "DJANGO_SETTINGS_MODULE" in os.environ
-
     def is_overridden(self, name: str) -> bool:
         """Returns whether this setting comes from a flag or the environment."""
         return self._given(name)[1] not in ("default", self._configured_by)
@@ -292,8 +287,6 @@ class Configuration:
             if app == DJANGO:
                 return os.environ.get("DJANGO_SETTINGS_MODULE", DJANGO).partition(".")[0]
             return app
-        from pathlib import Path
-
         script = Path(sys.argv[0] if sys.argv else "")
         if script.name == "__main__.py":
             return script.parent.name

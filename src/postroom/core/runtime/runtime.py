@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from threading import TIMEOUT_MAX
 from typing import TYPE_CHECKING, Any, Final
 
@@ -330,7 +331,5 @@ def configure(
     given = {name: value for name, value in locals().items() if name in SETTINGS and value is not None}
     caller = sys._getframe(1).f_code.co_filename
     if base_dir is None:
-        from pathlib import Path
-
         base_dir = Path(caller).resolve().parent
     _current.configuration.use(given, base_dir, "configure()", is_from_test=suites.is_test_file(caller))
