@@ -49,14 +49,6 @@ def type_hint(function: Callable[..., Any], name: str, default: Any = Any, *, in
     return hint if include_extras else without_metadata(hint)
 
 
-def field_names(cls: type) -> list[str]:
-    """Returns the annotated attributes of a class and its bases, or an empty list if their types cannot be read."""
-    try:
-        return list(get_type_hints(cls))
-    except NameError:
-        return []
-
-
 def field_types(cls: type) -> list[Any]:
     """Returns the types of a class's annotated attributes, or an empty list if they cannot be read."""
     return list((field_hints(cls) or {}).values())

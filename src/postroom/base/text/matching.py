@@ -43,7 +43,7 @@ class Value:
     """A value to find. ``customer.id=7`` finds it only in fields whose path ends in ``customer.id``.
 
     ``Value(text)`` matches strictly, as erasing requires: words that are joined by ``.``, ``-``, ``+`` or ``@`` are
-    one value. ``Value.for_search(text)`` matches more, and ``words=True`` is its older spelling.
+    one value. ``Value.for_search(text)`` matches more.
 
     Attributes:
         text: The value, including the name of its field.

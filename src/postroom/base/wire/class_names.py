@@ -12,33 +12,33 @@ from .round_trip.expected import JSON_SCALARS
 def stored_name(cls: type) -> str:
     """Returns a name such as ``shop:Declined``, or ``shop:Page[shop:Item]`` for a generic model. Type parameters are
     left out unless they are scalars or models that can be imported."""
-    name = _import_path(without_parameters(cls))
+    name = import_path(without_parameters(cls))
     parameters = type_parameters(cls)
     if parameters and all(map(_is_importable_parameter, parameters)):
-        return f"{name}[{','.join(map(_import_path, parameters))}]"
+        return f"{name}[{','.join(map(import_path, parameters))}]"
     return name
 
 
 def find_class(name: str, allowed_classes: Set[type]) -> Any:
     """Returns the class with a stored name, or None unless that is one of the allowed classes or a subclass."""
     path, _, parameter_paths = name.removesuffix("]").partition("[")
-    cls = _import(path) or _find_subclass(path, allowed_classes)
+    cls = import_or_none(path) or _find_subclass(path, allowed_classes)
     if not isinstance(cls, type) or allowed_classes.isdisjoint(cls.__mro__):
         return None
     if not parameter_paths:
         return cls
-    parameters = tuple(map(_import, parameter_paths.split(",")))
+    parameters = tuple(map(import_or_none, parameter_paths.split(",")))
     if not all(map(_is_parameter, parameters)):
         return None
     generic_class: Any = cls
     return generic_class[parameters]
 
 
-def _import_path(cls: type) -> str:
+def import_path(cls: type) -> str:
     return f"{cls.__module__}:{cls.__qualname__}"
 
 
-def _import(path: str) -> Any:
+def import_or_none(path: str) -> Any:
     with suppress(ImportError, AttributeError, ValueError):
         return resolve_name(path)
     return None
@@ -49,7 +49,7 @@ def _is_parameter(annotation: Any) -> bool:
 
 
 def _is_importable_parameter(annotation: Any) -> bool:
-    return _is_parameter(annotation) and _import(_import_path(annotation)) is annotation
+    return _is_parameter(annotation) and import_or_none(import_path(annotation)) is annotation
 
 
 def _find_subclass(path: str, allowed_classes: Set[type]) -> type | None:

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import lru_cache, partial
-from pkgutil import resolve_name
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
@@ -20,6 +19,7 @@ from msgspec import Struct
 from postroom.base.system.annotations import field_hints, field_types, union_members
 from postroom.errors import DeclarationError
 
+from .class_names import import_or_none, import_path
 from .codec import TOO_DEEP, BadBody, name_of, parse, to_json
 from .old_data import read_refusal_of_0_7
 from .problem_note import ProblemNote
@@ -262,20 +262,18 @@ def _may_confuse_classes(annotation: Any) -> bool:
 def _make_enum_node(member: Enum) -> _ClassNode | None:
     """Returns the node for a member of an enum, or None if other processes cannot import the enum."""
     enum = type(member)
-    path = f"{enum.__module__}:{enum.__qualname__}"
-    with suppress(LookupError):
-        if _import_enum(path) is enum:
-            if member.name in enum.__members__:
-                return _ClassNode(enum=path, member=member.name)
-            return _ClassNode(enum=path)
-    return None
+    path = import_path(enum)
+    if import_or_none(path) is not enum:
+        return None
+    if member.name in enum.__members__:
+        return _ClassNode(enum=path, member=member.name)
+    return _ClassNode(enum=path)
 
 
 def _import_enum(path: str) -> type[Enum]:
-    with suppress(ImportError, AttributeError, ValueError):
-        candidate = resolve_name(path)
-        if isinstance(candidate, type) and issubclass(candidate, Enum):
-            return candidate
+    candidate = import_or_none(path)
+    if isinstance(candidate, type) and issubclass(candidate, Enum):
+        return candidate
     raise LookupError(f"there is no enum {path}")
 
 

@@ -5,7 +5,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.message import Message
 from postroom.base.wire.steps import base_name
 
 ID_PREFIX: Final = "step-"
@@ -68,14 +68,10 @@ def end_of_prefix(prefix: str) -> str:
     return prefix.removesuffix("-") + "."
 
 
-def step_key_of(event_id: str, headers: Headers) -> StepKey:
-    """Reads the key from an id that ``item_id`` has made, and from the header that ``StepKey.header`` has made."""
-    item, count, step, queue, flow = h.text(headers, h.STEP).split(" ", 4)
-    seed = ""
-    if event_id.startswith(ID_PREFIX):
-        seed, _, _ = event_id.removeprefix(ID_PREFIX).rpartition("-")
-    return StepKey(queue=queue, flow=flow, step=step, item=int(item), count=int(count), seed=seed)
-
-
 def step_key_in(event: Message) -> StepKey:
-    return step_key_of(event.id, event.headers)
+    """Reads the key from an id that ``item_id`` has made, and from the header that ``StepKey.header`` has made."""
+    item, count, step, queue, flow = h.text(event.headers, h.STEP).split(" ", 4)
+    seed = ""
+    if event.id.startswith(ID_PREFIX):
+        seed, _, _ = event.id.removeprefix(ID_PREFIX).rpartition("-")
+    return StepKey(queue=queue, flow=flow, step=step, item=int(item), count=int(count), seed=seed)

@@ -10,17 +10,17 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache, wraps
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from postroom.base.formatting import with_name
+from postroom.base.system.libraries import is_library
 from postroom.base.text.log_lines import LineFormatter, LogStyle
+from postroom.core.history.attempt import storable
 from postroom.core.runtime.attempt import current_attempt, current_events
 from postroom.core.runtime.runtime import current
 
 Running = tuple[str, Sequence[str]]
 """A queue, and the ids of its events that run together: one, or those of a batch."""
-
-_STANDARD_LIBRARY: Final = os.path.dirname(os.__file__)  # noqa: PTH120
 
 
 def log_to_stderr(style: LogStyle) -> "HandlerLog":
@@ -105,16 +105,14 @@ class HandlerLog(logging.StreamHandler[Any]):
         return wanted and super().filter(record)
 
     def _is_installed(self, record: logging.LogRecord) -> bool:
-        path = record.pathname
-        installed = "site-packages" in path or "dist-packages" in path or path.startswith(_STANDARD_LIBRARY)
-        return installed and record.name.partition(".")[0] not in self._own_packages
+        return is_library(record.pathname) and record.name.partition(".")[0] not in self._own_packages
 
     def _describe_record(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
         try:
             text = record.getMessage().rstrip("\n")
         except Exception as error:  # noqa: BLE001 - an argument's __str__ may raise anything
             text = f"{record.msg} (its arguments {record.args!r} do not fit: {error})"
-        text = text.encode("utf-8", "backslashreplace").decode()
+        text = storable(text)
         is_from_postroom = record.name.partition(".")[0] == "postroom"  # these lines name their event themselves
         queue, ids = self._find_running_events(of_handler=not is_from_postroom)
         fields: dict[str, Any] = {"queue": queue} if queue else {}

@@ -12,6 +12,7 @@ from msgspec import structs
 
 from postroom.base.formatting import truncate
 from postroom.base.wire import event
+from postroom.core.history.attempt import storable
 from postroom.core.queues import registry
 from postroom.core.runtime.handler_loop import current_loop
 
@@ -124,10 +125,7 @@ class Handlers:
         if self._main is None:
             exit_on_error(self._read, inbox)
         else:
-            reader = threading.Thread(
-                target=exit_on_error, args=(self._read, inbox), name="postroom-reader", daemon=True
-            )
-            reader.start()
+            reader = _start_thread("postroom-reader", self._read, inbox)
             exit_on_error(self._main.run)
             reader.join()
         for queue in self._queues.values():
@@ -241,7 +239,7 @@ class Handlers:
     def _answer(self, message: Any) -> None:
         """Handles the messages that may also arrive after ``Stop``."""
         if isinstance(message, GetStacks):
-            self._send_stacks()
+            self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
         elif isinstance(message, Interrupted):
             self._interrupt_other_threads()
         elif isinstance(message, LogFailure):
@@ -250,9 +248,6 @@ class Handlers:
             self._housekeeping.forward(message.relay)
         elif isinstance(message, CleanUp):
             self._housekeeping.clean_up(lambda: self._send(CleanedUp()))
-
-    def _send_stacks(self) -> None:
-        self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
 
     def _drain_outboxes(self, queues: list[str]) -> None:
         from postroom.core.relay.until_empty import drain_outboxes  # most executors do not need it
@@ -276,7 +271,8 @@ class Handlers:
             events = []
             for _ in range(len(self._progress)):  # a handler may add the next one faster than we take it
                 (queue, event_id), progress = self._progress.popitem()
-                events.append((queue, event_id, structs.replace(progress, text=_short(progress.text))))
+                text = storable(truncate(progress.text, MAX_PROGRESS_LENGTH))
+                events.append((queue, event_id, structs.replace(progress, text=text)))
             if events:
                 self._send(Progressed(events))
 
@@ -295,8 +291,10 @@ def _declares_thread_unsafe_job() -> bool:
     return any(not assignment.options.thread_safe for assignment in registry.assignments().values())
 
 
-def _start_thread(name: str, work: Callable[..., None], *arguments: object) -> None:
-    threading.Thread(target=exit_on_error, args=(work, *arguments), name=name, daemon=True).start()
+def _start_thread(name: str, work: Callable[..., None], *arguments: object) -> threading.Thread:
+    thread = threading.Thread(target=exit_on_error, args=(work, *arguments), name=name, daemon=True)
+    thread.start()
+    return thread
 
 
 def _start_or_call(name: str, work: Callable[..., None], *arguments: object) -> None:
@@ -305,11 +303,6 @@ def _start_or_call(name: str, work: Callable[..., None], *arguments: object) -> 
         _start_thread(name, work, *arguments)
     except RuntimeError:
         work(*arguments)
-
-
-def _short(text: str) -> str:
-    """Truncates a progress text, and escapes characters that UTF-8 cannot encode."""
-    return truncate(text, MAX_PROGRESS_LENGTH).encode("utf-8", "backslashreplace").decode()
 
 
 def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:

@@ -11,6 +11,7 @@ from weakref import WeakSet
 from postroom.base.system.annotations import signature
 
 from .handler_classes import BatchWorker, Worker
+from .option_parsers import warn
 from .option_table import DEFAULTS
 from .options import HandlerOptions
 
@@ -59,10 +60,8 @@ def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
             reason = "the class uses it itself"
         else:
             return True
-        import logging  # every command imports this module, and must start fast
-
-        text = "Postroom ignores %s.%s, because %s. To set that option, pass %s=… to assign_queue"
-        logging.getLogger("postroom").warning(text, target.__qualname__, attribute, reason, option)
+        name = f"{target.__qualname__}.{attribute}"
+        warn(f"Postroom ignores {name}, because {reason}. To set that option, pass {option}=… to assign_queue")
         return False
 
     batch_size = 1
@@ -138,15 +137,13 @@ def _has_our_name(target: type) -> bool:
 def warn_about_ignored(handler: object, queue: str, options: HandlerOptions) -> None:
     """Logs a warning for each part of a started handler that Zulip would use, and that has no effect here. A handler
     that only adapts the application's object has that in ``__wrapped__``."""
-    import logging  # Every command imports this module, and must start fast.
-
     instance = vars(handler).get("__wrapped__", handler)
     for warning in (
         *_find_uncalled_hooks(handler, instance),
         *_find_late_options(handler, instance, options),
         *_find_unserved_shard(handler, instance, queue),
     ):
-        logging.getLogger("postroom").warning("queue %r: %s", queue, warning)
+        warn(f"queue {queue!r}: {warning}")
 
 
 def _find_uncalled_hooks(handler: object, instance: object) -> Iterator[str]:

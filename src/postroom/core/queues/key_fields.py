@@ -4,12 +4,12 @@ from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum
 from itertools import cycle
-from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from types import NoneType
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
-from postroom.base.system.annotations import field_hints
+from postroom.base.system.annotations import field_hints, union_members
 from postroom.base.wire.codec import BadBody, Codec, name_of, parse, to_json
 from postroom.base.wire.key_text import NoKey
 from postroom.base.wire.records import is_pydantic
@@ -137,14 +137,7 @@ def _key_type(annotation: Any, depth: int = 0) -> KeyType:
 
 def _members(annotation: Any) -> list[Any]:
     """Returns the types that an annotation allows besides None, without their aliases and metadata."""
-    for attribute in ("__value__", "__supertype__"):
-        if hasattr(annotation, attribute):
-            return _members(getattr(annotation, attribute))
-    if get_origin(annotation) is Annotated:
-        return _members(get_args(annotation)[0])
-    if get_origin(annotation) in (Union, UnionType):
-        return [member for part in get_args(annotation) for member in _members(part)]
-    return [] if annotation in (None, NoneType) else [annotation]
+    return [member for member in union_members(annotation) if member not in (None, NoneType)]
 
 
 def _items(annotation: Any) -> list[Any]:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias, TypeVar
 
-from postroom.base.system.annotations import field_names
+from postroom.base.system.annotations import field_hints
 from postroom.base.wire import encryption
 from postroom.base.wire.codec import BadBody, Codec, name_of
 from postroom.base.wire.key_text import KEY_TYPES, NoKey, key_of, secret_prefix, text_of
@@ -116,7 +116,7 @@ class PayloadKey:
 def check_field(queue: str, option: str, name: str, payload: Any) -> None:
     """Raises DeclarationError if the type ``payload`` is known to lack the field that an option names."""
     # Without the names, a wrong field is noticed at a publish.
-    fields = field_names(payload) if isinstance(payload, type) else []
+    fields = list(field_hints(payload) or ()) if isinstance(payload, type) else []
     if fields and name not in fields:
         raise DeclarationError(
             f"queue {queue!r}: {option} is {name!r}, which is not a field of its payload{did_you_mean(name, fields)}"

@@ -15,7 +15,7 @@ from postroom.base.system.threads import call_with_timeout
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.states import CancelOutcome
-from postroom.base.wire.step_key import step_key_of
+from postroom.base.wire.step_key import step_key_in
 from postroom.errors import BrokerError
 from postroom.extend import Broker, CancelRequest, Ending, current, has_flows, send_messages
 from postroom.extend import broker as current_broker
@@ -85,7 +85,7 @@ def fail_step(ending: Ending) -> None:
     event = ending.message
     if h.STEP not in event.headers:
         return
-    key = step_key_of(event.id, event.headers)
+    key = step_key_in(event)
     child = FlowStore(ending.queue, ending.broker).results.one(event.id)
     if child is None or child.state not in NOT_ENDED:
         FlowStore(key.queue, ending.broker).fail_item(key, FinalFailure("EventCancelled", "its job was cancelled"))
