@@ -51,7 +51,6 @@ def _is_label_taken(label: str, app_name: str) -> bool:
 
 
 def _project_app_configs() -> Iterator[AppConfig]:
-    """Yields a new AppConfig for each installed app that is not part of Postroom."""
     for entry in settings.INSTALLED_APPS:
         if not entry.startswith("postroom."):
             with suppress(Exception):  # Django raises the same error when it loads this app

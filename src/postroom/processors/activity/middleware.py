@@ -73,7 +73,6 @@ def _count_view(request: HttpRequest, response: HttpResponse) -> HttpResponse:
 
 
 def _is_page(request: HttpRequest, response: HttpResponse) -> bool:
-    """Returns whether a GET request was answered with HTML and status 200."""
     is_html = response.headers.get("Content-Type", "").startswith("text/html")
     return is_html and request.method == "GET" and response.status_code == 200
 

@@ -74,13 +74,11 @@ FIGURES = (
 
 
 def _current_and_previous(period: Period) -> tuple[int, int]:
-    """Returns the number of active users in the current period and in the previous one."""
     (_, before), (_, now) = active_users(period, 2)
     return now, before
 
 
 def _label(period: Period, start: date) -> str:
-    """Returns the chart's label for the period that begins on ``start``."""
     return f"{start:%b %Y}" if period is Period.MONTH else f"{start.day} {start:%b}"
 
 
@@ -129,21 +127,18 @@ def export(request: HttpRequest, table: str) -> HttpResponseBase:
 
 
 def _active_rows() -> Iterator[tuple[Any, ...]]:
-    """Yields the CSV header, then the number of active users in each day, week and month that the charts show."""
     yield "period", "start", "active users"
     for period, (number, _) in CHART_COLUMNS.items():
         yield from ((period.value, start, count) for start, count in active_users(period, number))
 
 
 def _page_rows() -> Iterator[tuple[Any, ...]]:
-    """Yields the CSV header, then each page with its views in the days that the daily chart shows."""
     start = recent_starts(Period.DAY, CHART_COLUMNS[Period.DAY][0])[0]
     yield "page", f"views since {start}"
     yield from busiest_pages(start)
 
 
 def _people_rows() -> Iterator[tuple[Any, ...]]:
-    """Yields the CSV header, then a row for each user, most recently seen first."""
     yield "user", "name", "last seen", "active days"
     people = last_seen().iterator(chunk_size=CHUNK_SIZE)
     while chunk := list(islice(people, CHUNK_SIZE)):

@@ -56,7 +56,6 @@ def _record_users(views: list[Views]) -> None:
 
 
 def _update_user_counts(views: list[Views]) -> None:
-    """Adds the views to the UserActivity row of each user, page and client."""
     stored_rows = on_primary(UserActivity.objects).filter(
         user__in={view.user for view in views}, page__in={view.page for view in views}
     )
@@ -116,7 +115,6 @@ def _merged(spans: Iterable[Span]) -> list[Span]:
 
 
 def _update_page_counts(views: list[Views]) -> None:
-    """Adds the views to each page's daily total."""
     counts: Counter[tuple[Any, str]] = Counter()
     for view in views:
         counts[date_of(view.last), view.page] += view.count

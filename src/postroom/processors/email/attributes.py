@@ -77,7 +77,6 @@ def extra_attributes(message: EmailMessage) -> dict[str, Any]:
 
 @cache
 def _django_attributes() -> frozenset[str]:
-    """Returns the names of the instance attributes of Django's own messages."""
     return frozenset(vars(EmailMultiAlternatives()))
 
 

@@ -234,7 +234,6 @@ def _to_str(value: object) -> str:
 
 
 def _to_attachment(attached: Any) -> OutgoingAttachment:
-    """Converts an item of ``EmailMessage.attachments`` to its payload."""
     if isinstance(attached, Message):  # with headers of its own, such as Content-ID
         return OutgoingAttachment(part=attached.as_bytes())
     name, content, kind = attached

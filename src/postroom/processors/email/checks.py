@@ -23,7 +23,6 @@ def check_backends(app_configs: Any = None, **kwargs: Any) -> list[checks.CheckM
 
 
 def _backend_errors() -> Iterator[str]:
-    """Yields a message for each mailer that does not exist, is misconfigured, or would queue the mails again."""
     for mailer in target_mailers():
         name = mailer_alias(mailer)
         try:

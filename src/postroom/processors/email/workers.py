@@ -143,7 +143,6 @@ def _report(recipients: Sequence[str], reply: str) -> None:
 
 
 def _find_reply(error: BaseException | None) -> str:
-    """Returns the server's reply that has caused an error, if there is one."""
     while isinstance(error, Exception):
         failure = error.failure if isinstance(error, RecipientRefused) else describe_error(error)
         if failure.is_reply:

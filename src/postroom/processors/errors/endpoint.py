@@ -119,7 +119,6 @@ def _body_reader(request: HttpRequest) -> Callable[[int], bytes]:
 
 
 def _request_key(request: HttpRequest) -> str:
-    """Returns the Sentry key from an authentication header or the query string, or "" if neither has one."""
     for header in ("X-Sentry-Auth", "Authorization"):
         if match := re.search(r"sentry_key=([^,\s]+)", request.headers.get(header, "")):
             return match[1]
@@ -127,11 +126,9 @@ def _request_key(request: HttpRequest) -> str:
 
 
 def _check_key(key: str) -> None:
-    """Raises EnvelopeRefused with status 403 unless the key equals the setting ERRORS_KEY."""
     if not constant_time_compare(key.encode("utf-8", "replace"), settings.ERRORS_KEY):
         raise EnvelopeRefused(403, "the key in the DSN is not ERRORS_KEY")
 
 
 def _error_response(status: int, reason: str) -> HttpResponse:
-    """Returns an error response with the reason in its JSON body and in the header X-Sentry-Error."""
     return JsonResponse({"detail": reason}, status=status, headers={"X-Sentry-Error": reason})

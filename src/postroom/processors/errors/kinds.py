@@ -79,7 +79,6 @@ def innermost(frames: Sequence[T], in_app: Callable[[T], bool]) -> T | None:
 
 
 def _fingerprint(event: Json) -> list[Any]:
-    """Returns the event's fingerprint, or the default one if it has none."""
     return as_list(event.get("fingerprint")) or [DEFAULT_FINGERPRINT]
 
 

@@ -81,7 +81,6 @@ def _lock_pending(about: About) -> list[ErrorKind]:
 
 
 def _subject(errors: list[ErrorKind], digest: bool) -> str:
-    """Returns the subject of a notification mail."""
     if digest:
         return f"{len(errors)} known error{'s' * (len(errors) > 1)} again"
     if len(errors) > 1:
@@ -91,7 +90,6 @@ def _subject(errors: list[ErrorKind], digest: bool) -> str:
 
 
 def _body(errors: list[ErrorKind]) -> str:
-    """Returns the body of a notification mail, which lists up to ``MAX_ERRORS_PER_MAIL`` errors."""
     parts = []
     for error in errors[:MAX_ERRORS_PER_MAIL]:
         times = error.count - error.told

@@ -86,7 +86,6 @@ def is_same_error(sample: Report, report: Report) -> bool:
 
 
 def _call_stacks(report: Report) -> list[tuple[str, list[tuple[str, str]]]]:
-    """Returns the type of each exception in a report, with the file and function of each of its frames."""
     return [
         (exception.type, [(frame.file, frame.function) for frame in exception.frames])
         for exception in report.exceptions

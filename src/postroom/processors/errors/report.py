@@ -70,7 +70,6 @@ def report_of(event: Json, limit: int = MAX_CHARACTERS) -> Report:
 
 
 def _url(request: Json) -> str:
-    """Returns the URL of a request with its query."""
     url = str(request.get("url") or "")[:2000]
     query = request.get("query_string")
     if isinstance(query, str) and query and "?" not in url:
@@ -128,7 +127,6 @@ class _Sanitizer:
 
 
 def _debug_ids(event: Json) -> dict[str, str]:
-    """Returns the event's valid debug ids, keyed by the URLs of their scripts."""
     images = dicts(as_dict(event.get("debug_meta")).get("images"))
     ids = ((str(image.get("code_file")), str(image.get("debug_id")).lower()) for image in images)
     return {file: debug_id for file, debug_id in ids if re.fullmatch(r"[0-9a-f-]{36}", debug_id)}
@@ -186,7 +184,6 @@ def _details(sanitizer: _Sanitizer, event: Json, request: Json) -> Iterator[tupl
 
 
 def _breadcrumbs(event: Json) -> list[str]:
-    """Returns the event's last 20 breadcrumbs, each as a line of text."""
     crumbs = event.get("breadcrumbs")
     crumbs = as_list(crumbs.get("values") if isinstance(crumbs, dict) else crumbs)
     return [
@@ -206,7 +203,6 @@ def _transaction(event: Json) -> Any:
 
 
 def _number(value: Any) -> int:
-    """Returns the value if it is a plausible line or column number, and otherwise 0."""
     return value if type(value) is int and 0 <= value < 1 << 31 else 0
 
 

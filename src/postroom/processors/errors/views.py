@@ -95,7 +95,6 @@ def _selected(kinds: QuerySet[ErrorKind], form: QueryDict) -> QuerySet[ErrorKind
 
 
 def _apply_action(request: HttpRequest, kinds: QuerySet[ErrorKind]) -> None:
-    """Deletes, reopens or resolves the errors, depending on the button that submitted the form."""
     if "delete" in request.POST:
         past_tense = "deleted"
         count = kinds.count()

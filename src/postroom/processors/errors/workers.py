@@ -134,7 +134,6 @@ def _evict_kinds(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
 
 
 def _new_kind(kind: str, event: ErrorOccurrences) -> ErrorKind:
-    """Returns an unsaved ErrorKind for the first occurrence of an error."""
     report = event.report
     title = report.exceptions[-1].type if report.exceptions else report.message.partition("\n")[0][:200]
     return ErrorKind(kind=kind, title=title, first_seen=report.at, last_seen=report.at, public=event.public)
@@ -162,7 +161,6 @@ def _add_occurrences(kind: ErrorKind, events: list[ErrorOccurrences]) -> None:
 
 
 def _mail_category(kind: ErrorKind) -> About:
-    """Returns the category of the mail that will mention this kind."""
     if not kind.news:
         return "digest"
     return "public" if kind.public else "site"

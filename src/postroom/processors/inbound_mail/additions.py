@@ -114,5 +114,4 @@ def _blocks(lines: list[TextLine]) -> list[_Block]:
 
 
 def _is_gap(text: str) -> bool:
-    """Returns whether the line is blank or a horizontal rule."""
     return not text or HORIZONTAL_RULE.fullmatch(text[:100]) is not None

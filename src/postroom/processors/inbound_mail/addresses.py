@@ -83,7 +83,6 @@ def read(address: str) -> Target | None:
 
 
 def _build_address(model: str, key: Any, user: Any) -> str:
-    """Returns the signed address for a model's label, an object's primary key and a user's primary key."""
     domain = getattr(settings, "INBOUND_MAIL_DOMAIN", None)
     if not domain:
         raise ImproperlyConfigured(
@@ -102,7 +101,6 @@ def receivers() -> dict[str, str]:
 
 
 def _signature(model: str, keys: bytes, secret: str) -> bytes:
-    """Returns the truncated HMAC of a model's label and the encoded keys."""
     text = f"{model} {keys.hex()}"
     return salted_hmac(_SALT, text, secret, algorithm="sha256").digest()[:SIGNATURE_BYTES]
 
@@ -127,7 +125,6 @@ def _decode_target(model: str, keys: bytes) -> Target:
 
 
 def _decode_key(packed: bytes) -> int | UUID | None:
-    """Decodes a primary key that ``_encode_key`` has encoded."""
     if len(packed) == 16:
         return UUID(bytes=packed)
     return int.from_bytes(packed) if packed else None

@@ -187,7 +187,6 @@ class _LineBuilder:
                 self._end_mark()
 
     def _current_mark(self) -> ElementMark:
-        """Returns the mark for text at the current position."""
         return ElementMark.QUOTE if any(self._quotes[-1:]) else self._mark
 
     def _next_bullet(self) -> str:

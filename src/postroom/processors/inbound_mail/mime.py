@@ -129,7 +129,6 @@ def read_headers(head: bytes, charset: str = "") -> "Message[str, str]":
 
 
 def _first_charset(data: bytes) -> str:
-    """Returns the value of the first ``charset=`` in the data, or ""."""
     match = _CHARSET.search(data)
     return match[1].decode() if match else ""
 
@@ -166,7 +165,6 @@ def decode_encoded_words(value: str) -> str:
 
 
 def _decode_word(word: str | bytes, charset: str | None) -> str:
-    """Decodes one (word, charset) pair that ``email.header.decode_header`` has returned."""
     if isinstance(word, str):
         return sanitize(word)
     if charset is None:  # the text between encoded words, which Python returns in this codec

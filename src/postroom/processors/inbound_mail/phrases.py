@@ -188,7 +188,6 @@ def _separator_title(line: str) -> str:
 
 
 def _is_message_title(title: str, what: "re.Pattern[str]") -> bool:
-    """Returns whether the title is short, and contains both a match of ``what`` and a word for "message"."""
     return (
         len(title) < 60
         and len(re.split(r" |\d", title)) < 5

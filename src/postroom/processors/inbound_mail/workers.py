@@ -118,7 +118,6 @@ def receive(event: ParsedMail) -> None:
 
 
 def _find_user(target: addresses.Target) -> Any:
-    """Returns the target's user, or None if it has none or the user was deleted."""
     if target.user is None:
         return None
     return on_primary(get_user_model()._default_manager).filter(pk=target.user).first()

@@ -77,7 +77,6 @@ def _is_language(text: str) -> bool:
 
 @cache
 def _languages() -> frozenset[str]:
-    """Returns the language names that may follow an opening fence: Pygments' aliases, and a few more."""
     return frozenset(name for _, names, _, _ in get_all_lexers(plugins=False) for name in names).union(
         _LANGUAGES_WITHOUT_LEXER
     )
@@ -90,7 +89,6 @@ def _quote(state: StateBlock, start: int, end: int, silent: bool) -> bool:
 
 
 def _horizontal_rule(state: StateBlock, start: int, end: int, silent: bool) -> bool:
-    """Parses a horizontal rule, unless the line is a cron expression such as ``* * * * *``."""
     return not _CRON.match(_line_text(state, start)) and hr(state, start, end, silent)
 
 
@@ -103,7 +101,6 @@ def _list(state: StateBlock, start: int, end: int, silent: bool) -> bool:
 
 
 def _heading(state: StateBlock, start: int, end: int, silent: bool) -> bool:
-    """Parses a heading, unless it has no text."""
     return not _EMPTY_HEADING.fullmatch(_line_text(state, start)) and heading(state, start, end, silent)
 
 
@@ -136,7 +133,6 @@ def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
 
 
 def _count_cells(row: str) -> int:
-    """Returns the number of cells in a table row."""
     row = row.strip().replace("\\|", "")
     return row.removeprefix("|").removesuffix("|").count("|") + 1
 

@@ -60,5 +60,4 @@ def _tokenize(code: str, language: str) -> Iterator[tuple[str, str]]:
 
 @cache
 def _css_class(kind: _TokenType) -> str:
-    """Returns the CSS class for a Pygments token type, or "" if it has none."""
     return next((name for group, name in _CLASSES if kind in group), "")

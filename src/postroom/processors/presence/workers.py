@@ -47,5 +47,4 @@ def _lock_connections(users: set[str]) -> None:
 
 
 def _connected(users: set[str]) -> set[str]:
-    """Returns those of the user ids that are connected to any live server."""
     return set(on_primary(Connected.objects).filter(user__in=users).values_list("user", flat=True))

@@ -81,7 +81,6 @@ class APNs:
         raise Bury(f"APNs answered {answer}")
 
     def _current_token(self) -> str:
-        """Returns the provider token, after signing a new one if it is due."""
         now = time.time()
         if not self._signed <= now < self._signed + TOKEN_RENEWAL_INTERVAL:
             self._signed = now

@@ -111,7 +111,6 @@ def _new_pool(tls: ssl.SSLContext) -> httpcore2.AsyncConnectionPool:
 
 
 def _proxy() -> httpcore2.Proxy | None:
-    """Returns the HTTPS proxy that the environment names, or None."""
     url = getproxies().get("https")
     if not url:
         return None

@@ -73,7 +73,6 @@ def withdraw(users: Any, tag: str) -> None:
 
 
 def _check_badge_and_data(notification: Notification) -> None:
-    """Raises ValueError if a push service would reject the badge or the data."""
     badge = notification.badge
     if badge is not None and (type(badge) is not int or not 0 <= badge <= MAX_BADGE):
         raise ValueError(f"badge must be None or an integer from 0 to {MAX_BADGE}, not {badge!r}")

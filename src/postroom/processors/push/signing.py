@@ -106,5 +106,4 @@ def _public_key_of(key: str) -> str:
 
 @lru_cache(maxsize=16)
 def _decode_private_key(key: str) -> ec.EllipticCurvePrivateKey:
-    """Returns the P-256 private key that this base64url text encodes."""
     return ec.derive_private_key(int.from_bytes(urlsafe_base64_decode(key)), ec.SECP256R1())

@@ -17,7 +17,6 @@ class SlowQueriesConfig(config.ProcessorConfig):
 
 
 def _install_wrapper(connection: Any, **more: Any) -> None:
-    """Adds ``measure`` to a new connection's execute wrappers, unless it is there already."""
     from .measure import measure
 
     if measure not in connection.execute_wrappers:

@@ -114,7 +114,6 @@ def measure(execute: Callable[..., Any], sql: Any, params: Any, many: bool, cont
 
 
 def _sql_text(sql: Any, context: dict[str, Any]) -> str:
-    """Returns the query as a string, truncated to ``MAX_SQL_LENGTH``."""
     if not isinstance(sql, str):
         # psycopg's composed queries are objects.
         sql = sql.as_string(context["connection"].connection) if hasattr(sql, "as_string") else str(sql)

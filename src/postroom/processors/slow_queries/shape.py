@@ -92,7 +92,6 @@ def _without_double_quoted_values(sql: str) -> str:
 
 @cache
 def _quoted_columns() -> set[str]:
-    """Returns the names of the columns of all models, in double quotes."""
     models = apps.get_models(include_auto_created=True)
     return {f'"{field.column}"' for model in models for field in model._meta.fields}
 

@@ -80,7 +80,6 @@ def _title(sql: str) -> str:
 
 
 def _indented(sql: str) -> str:
-    """Returns the SQL formatted on several lines, or unchanged if it cannot be parsed."""
     try:
         return str(sqlparse.format(sql, reindent=True))
     except SQLParseError:  # nested too deeply
@@ -88,7 +87,6 @@ def _indented(sql: str) -> str:
 
 
 def _format_percentile(query: SlowQuery, percent: float) -> str:
-    """Formats a percentile of the query's durations, capped at the slowest one that was measured."""
     return _format_duration(min(percentile(query.durations, percent), query.slowest))
 
 

@@ -76,6 +76,5 @@ def _update_many(database: Any, statement: str, rows: Mapping[str, Columns]) -> 
 
 
 def _adapt_datetimes(database: Any, values: Iterable[Any]) -> list[Any]:
-    """Returns the values, with each datetime converted for the database's driver."""
     adapt = database.ops.adapt_datetimefield_value
     return [adapt(value) if isinstance(value, datetime) else value for value in values]
