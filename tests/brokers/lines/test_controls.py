@@ -11,7 +11,7 @@ RULES = KeyRules(Throttle(at_once=1, by_key=True))
 
 
 class RecordingSource(StoredControls):
-    """A ``ControlSource`` that records which keys are read."""
+    """A source of controls that records which keys are read."""
 
     def __init__(self):
         super().__init__()

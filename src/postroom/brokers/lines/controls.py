@@ -1,7 +1,7 @@
 """The limits that are in force for each line: the declared ones, unless a control replaces them."""
 
-from collections.abc import Collection, Iterable, Sequence
-from typing import Final, Protocol
+from collections.abc import Iterable
+from typing import Final
 
 from msgspec import structs
 
@@ -9,26 +9,17 @@ from postroom.base.policy.controls import Control, Setting
 from postroom.base.policy.key_rules import QUEUE, KeyRules, StartLimits
 
 from .rows import MAX_CACHED
+from .store import LineStore
 
 MAX_CHANGES: Final = 2000
 """The number of changed controls that one round applies."""
-
-
-class ControlSource(Protocol):
-    """The storage of one queue's controls."""
-
-    def controls(self, keys: Collection[str]) -> Sequence[Control]:
-        """Returns the controls of these keys."""
-
-    def changed_controls(self, after: int, limit: int) -> Sequence[Control]:
-        """Returns the controls with the lowest versions above ``after``, in order."""
 
 
 class LineLimits:
     """Reads controls when their lines are needed, and caches them. It is valid while ``version`` is the highest
     version among the queue's controls. A queue without controls has the version 0, and costs no query."""
 
-    def __init__(self, source: ControlSource, rules: KeyRules, version: int) -> None:
+    def __init__(self, source: LineStore, rules: KeyRules, version: int) -> None:
         self.rules = rules
         self.version = version
         self._source = source

@@ -8,11 +8,10 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.policy.controls import Control
-from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery
 
 from .events import Arrival, ClaimedEvent, TakenEvent
-from .rows import RowChange
+from .rows import RowChange, RowSource
 
 RECONCILE_INTERVAL: Final = 0.5
 
@@ -39,9 +38,9 @@ class RoundStart(Struct, frozen=True):
     """The highest version among the queue's controls."""
 
 
-class LineStore(ABC):
-    """A broker's storage of one queue's lines, for the session ``holder``. It implements ``RowSource`` and
-    ``ControlSource``. Any method may raise RoundConflict, or the errors of the broker's driver."""
+class LineStore(RowSource, ABC):
+    """A broker's storage of one queue's lines and controls, for the session ``holder``. Any method may raise
+    RoundConflict, or the errors of the broker's driver."""
 
     holder: int
     retry_check = 3.0
@@ -58,19 +57,12 @@ class LineStore(ABC):
         """Begins a round. With ``is_urgent``, earlier ones have failed, and other sessions should let it finish."""
 
     @abstractmethod
-    def read(self, keys: Collection[str]) -> Mapping[str, bytes]: ...
+    def controls(self, keys: Collection[str]) -> Sequence[Control]:
+        """Returns the controls of these keys."""
 
     @abstractmethod
-    def timers(self, since: float, limit: int) -> list[tuple[str, float]]: ...
-
-    @abstractmethod
-    def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]: ...
-
-    @abstractmethod
-    def controls(self, keys: Collection[str]) -> Sequence[Control]: ...
-
-    @abstractmethod
-    def changed_controls(self, after: int, limit: int) -> Sequence[Control]: ...
+    def changed_controls(self, after: int, limit: int) -> Sequence[Control]:
+        """Returns the controls with the lowest versions above ``after``, in order."""
 
     @abstractmethod
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
@@ -96,7 +88,7 @@ class LineStore(ABC):
     def discard(self) -> None:
         """Makes the next round build the lines again."""
 
-    def withdraw(self) -> None:  # noqa: B027 - optional
+    def withdraw(self) -> None:
         """Lets foreign sessions take events, because this one holds none and takes none. Called after the
         transaction."""
 

@@ -74,24 +74,6 @@ class RoundOutcome(Struct):
     """The broker's time at which the clock alone may let an event start."""
 
 
-class BatchSize:
-    """The most events that one round takes. It doubles while rounds reach it, unless the events are too large."""
-
-    size = FIRST_BATCH_SIZE
-
-    def halve(self) -> bool:
-        if self.size == 1:
-            return False
-        self.size //= 2
-        return True
-
-    def adjust(self, event_count: int, byte_count: int) -> None:
-        if byte_count > MAX_BATCH_BYTES:
-            self.halve()
-        elif event_count >= self.size:
-            self.size = min(MAX_BATCH_SIZE, 2 * self.size)
-
-
 class KeyedSubscription:
     """Runs the rounds of one session for one queue. Call ``run`` when the monotonic time ``due`` has come. With a
     ``prefetch`` of 0, the session is stopping, and takes no events. A round calls ``recall`` with the held events
@@ -108,7 +90,7 @@ class KeyedSubscription:
         self._held = HeldEvents(store.holder, recall)
         self._filer = Filer(store)
         self._cache = LinesCache(store, self._filer, demand.rules, is_stopping=not prefetch)
-        self._batch = BatchSize()
+        self._batch_size = FIRST_BATCH_SIZE  # the most events that one round takes
         self._conflicts = 0
         self._reconciled_at = -math.inf
         self._has_set_timer = False
@@ -177,7 +159,10 @@ class KeyedSubscription:
 
     def halve_batch(self) -> bool:
         """Takes fewer events in a round, because they were too large. Returns False if it takes only one already."""
-        return self._batch.halve()
+        if self._batch_size == 1:
+            return False
+        self._batch_size //= 2
+        return True
 
     def _is_running_low(self) -> bool:
         """Returns whether the session has used up half of the events that it has fetched ahead of its slots."""
@@ -304,16 +289,16 @@ class KeyedSubscription:
         waits_for_filing = is_filing and self._filer.is_burst_recent()
         taken: list[TakenEvent] = []
         if not (demand.rules.unique and waits_for_filing):
-            max_events = min(self._room(lines), self._batch.size)
+            max_events = min(self._room(lines), self._batch_size)
             taken = lines.take(holder, max_events, skips_cancelled=self._held.skips_cancelled)
         if taken and demand.followers and not lines.is_startable:
-            max_followers = min(self._room_for_followers(lines), self._batch.size - len(taken))
+            max_followers = min(self._room_for_followers(lines), self._batch_size - len(taken))
             taken += lines.take_followers(
                 holder, list(taken), slots=demand.slots, per_slot=demand.followers, max_events=max(0, max_followers)
             )
         if head.duplicates:
             held_duplicates = [event for event in lines.held_events(holder).values() if event.path == (DUPLICATES,)]
-            taken += lines.take_duplicates(holder, min(MAX_DUPLICATES - len(held_duplicates), self._batch.size))
+            taken += lines.take_duplicates(holder, min(MAX_DUPLICATES - len(held_duplicates), self._batch_size))
         if lines.runnable_count(holder) < min(demand.slots, self.prefetch):
             head.idle.add(holder)
         else:
@@ -361,7 +346,10 @@ class KeyedSubscription:
             message = delivery.message
             if self.demand.rules.lacks_keys(message.headers):  # The consumer counts by the same keys.
                 message.headers = self.demand.rules.with_keys(message.headers, message.body)
-        self._batch.adjust(len(taken), sum(len(delivery.message.body) for delivery in deliveries.values()))
+        if sum(len(delivery.message.body) for delivery in deliveries.values()) > MAX_BATCH_BYTES:
+            self.halve_batch()
+        elif len(taken) >= self._batch_size:
+            self._batch_size = min(MAX_BATCH_SIZE, 2 * self._batch_size)
 
     def _schedule_next_round(self, lines: Lines, start: RoundStart, *, has_changed: bool) -> None:
         """Sets the time of the next round, and wakes idle sessions if this one leaves work behind."""

@@ -58,13 +58,10 @@ class StoredLines:
 class QueueView(Struct, frozen=True):
     """The state of a queue during one round. ``held`` maps each session's number to the events that it holds."""
 
-    now: float
+    start: RoundStart
     lines: StoredLines
     ready: list[QueuedEvent]
     held: Mapping[int, Sequence[QueuedEvent]]
-    subscribers: frozenset[int]
-    has_foreign: bool
-    is_paused: bool
     controls: StoredControls
 
 
@@ -95,19 +92,8 @@ class MemoryLines(LineStore):
         self._wake = wake
 
     def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
-        view = self._view = self._make_view()
-        holders = frozenset(holder for holder, events in view.held.items() if events)
-        unsubscribed_holders = holders - view.subscribers
-        return RoundStart(
-            now=view.now,
-            version=view.lines.version,
-            head=view.lines.state(HEAD),
-            subscribers=view.subscribers,
-            is_paused=view.is_paused,
-            has_foreign=view.has_foreign,
-            holders=unsubscribed_holders,
-            controls_version=view.controls.version,
-        )
+        self._view = self._make_view()
+        return self._view.start
 
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
         rows = self._view.lines.rows

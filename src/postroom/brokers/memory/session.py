@@ -17,7 +17,8 @@ from postroom.base.policy.urgent import urgent_quota
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.interface.inspection import Figures
+from postroom.brokers.lines.rows import HEAD
+from postroom.brokers.lines.store import RoundStart
 from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.pending_requests import PendingRequests
 from postroom.brokers.questions import Answer, Question
@@ -44,7 +45,6 @@ class SharedState(Protocol):
     def clock(self) -> float: ...
     def next_number(self) -> int: ...
     def queue(self, name: str) -> MemoryQueue: ...
-    def figures(self, queue: str) -> Figures: ...
     def put(self, name: str, messages: Iterable[Message], delay: float) -> None: ...
     def wake(self) -> None: ...
 
@@ -223,10 +223,8 @@ class MemorySession(HoldingSession):
         return 0  # Deliveries never stall: they arrive in the loop's next iteration.
 
     async def shared(self, queue: str) -> bool:
-        consumer_count = self._broker.figures(queue).consumers
-        if self.is_subscribed(queue):
-            return consumer_count > 1
-        return consumer_count > 0
+        with self._broker.lock:
+            return any(session.is_subscribed(queue) for session in self._broker.sessions if session is not self)
 
     def is_subscribed(self, queue: str) -> bool:
         return queue in self._subscriptions
@@ -338,16 +336,18 @@ class MemorySession(HoldingSession):
             else:
                 subscribers.add(session.number)
         now = self._broker.clock()
-        return QueueView(
+        controls = self._broker.controls.by_queue[name]
+        start = RoundStart(
             now=now,
-            lines=queue.lines,
-            ready=queue.ready,
-            held=held_events,
+            version=queue.lines.version,
+            head=queue.lines.state(HEAD),
             subscribers=frozenset(subscribers),
-            has_foreign=has_foreign,
             is_paused=bool(self._broker.closed_until(name, now)),
-            controls=self._broker.controls.by_queue[name],
+            has_foreign=has_foreign,
+            holders=frozenset(holder for holder, events in held_events.items() if events) - subscribers,
+            controls_version=controls.version,
         )
+        return QueueView(start, queue.lines, queue.ready, held_events, controls)
 
     def _take(self, name: str, queue: MemoryQueue) -> list[Delivery]:
         """Moves ready events from the queue to this session, up to its prefetch and with urgent ones first, and
