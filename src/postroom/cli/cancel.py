@@ -32,8 +32,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Cancels the events, and records that in the audit log. Returns exit status 1 if any has started or does not
-    exist."""
     broker = broker_for(args, args.name)
 
     def act(id: str) -> bool | None:

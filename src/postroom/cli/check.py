@@ -122,8 +122,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Runs the check, prints its result, and returns the plugin's exit status. ``--cron`` also writes the result into
-    a file, and ``--cron-read`` prints such a file instead of checking."""
     if args.cron_read is not None:
         if args.cron is not None:
             raise UsageError("give --cron to write a file, or --cron-read to read one")

@@ -32,7 +32,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Declares the queues, and the streams for metrics, live events and schedules, and prints their names."""
     broker = broker_for(args)
     for name in args.names:
         require_queue(broker, name)

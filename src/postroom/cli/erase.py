@@ -32,8 +32,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Shows where the value is, erases it after confirmation, and records that in the audit log. ``--dry-run`` only
-    shows it. Returns exit status 1 if the user does not confirm, or if a place may still have the value."""
     broker = broker_for(args)
     erase = partial(erase_as, command_actor(), broker, Value(args.value), reason=args.reason)
     if args.dry_run or not args.yes:

@@ -35,8 +35,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Deletes the waiting events or the dead letters of one queue or all, and records that in the audit log. Returns
-    exit status 1 if the user does not confirm, or if some events may be left."""
     if args.all == (args.name is not None):
         raise UsageError("name either one queue or --all")
     if args.remove:

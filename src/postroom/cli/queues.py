@@ -236,7 +236,6 @@ def _describe_problem(state: ListedQueue, thresholds: CheckThresholds) -> str:
 
 
 def _format_remarks(summary: QueueSummary, problem: str) -> str:
-    """Returns the text of the last column."""
     remarks = []
     if summary.held_for:
         remarks.append(f"HELD BY A RETRY FOR {format_duration(summary.held_for)}")

@@ -26,8 +26,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints the running events, longest first, then other consumers, then the stacks of long-running handlers.
-    Names on stderr the queues for which some consumer did not answer."""
     listing = list_queues(broker_for(args), args.names, [], everyone=True)
     reports = [report for state in listing.queues for report in state.reports]
     running = [(job, report) for report in reports for job in report.running]

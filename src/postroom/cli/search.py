@@ -130,7 +130,6 @@ def hit_table(hits: list[SearchHit], *, with_durations: bool = False) -> str:
 
 
 def hit_fields(hit: SearchHit) -> dict[str, Any]:
-    """Returns a hit for JSON output."""
     names = "queue", "id", "name", "state", "detail", "at", "attempt", "error", "seconds", "host", "fields", "step"
     body = {"payload": None} if hit.body is None else payload_fields(Message(hit.id, hit.body, {}, time.time()))
     reply = {"reply": hit.reply} if hit.reply else {}

@@ -22,7 +22,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Asks the consumers to stop the events, and returns exit status 1 if any cannot be stopped."""
     broker = broker_for(args, args.name)
     status = 0
     for event in args.ids:

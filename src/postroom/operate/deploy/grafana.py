@@ -91,7 +91,6 @@ def _problems_panel(job_label: str) -> dict[str, Any]:
 
 
 def _charts(plan: DeploymentPlan, job_label: str) -> list[GrafanaChart]:
-    """Returns the title, the unit and the queries of each chart."""
     queue_labels = f'{job_label},queue=~"$queue"'
 
     def gauge(name: str, legend: str = _QUEUE_LEGEND, by: str = "queue", labels: str = queue_labels) -> ChartQuery:

@@ -158,7 +158,6 @@ def _is_selected(queue: str, fingerprints: Collection[bytes], message: Message) 
 
 
 def _find_waiting_ids(broker: Broker, queue: str, fingerprints: Collection[bytes], *, with_flows: bool) -> list[str]:
-    """Returns the ids of the flows and the waiting events that have these fingerprints."""
     ids: dict[str, None] = {}  # an ordered set
 
     def visit(event: InspectedEvent) -> bool:

@@ -112,7 +112,6 @@ def _summarize_mail(fields: dict[str, str]) -> list[str]:
 
 
 def _format_arguments(fields: dict[str, str]) -> list[str]:
-    """Returns the arguments of a payload that has the fields ``args`` and ``kwargs``."""
     args, kwargs = fields.get("args", ""), fields.get("kwargs", "")
     # A text stands for arguments that Celery's ``argsrepr`` or ``kwargsrepr`` hides.
     positional_arguments = [args] if args.startswith('"') else _split_members(args)

@@ -63,7 +63,6 @@ def send(url: str, message: AlertMessage) -> Receipt:
 
 
 def _mask_secrets(answer: str, url_parts: SplitResult, *, is_webhook: bool) -> str:
-    """Replaces the secret parts of the URL in a receiver's answer with asterisks."""
     secrets = []
     if is_webhook:
         # Error pages often quote the request's path, which is a webhook's secret.

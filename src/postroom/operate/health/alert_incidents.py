@@ -254,7 +254,6 @@ def _find_new_errors(incident: Incident, problem: Problem) -> list[str]:
 
 
 def _find_alert_reason(incident: Incident, problem: Problem, new_errors: list[str]) -> AlertReason | None:
-    """Returns why an alert is due, or None if none is."""
     if not incident.is_reported:
         required_checks = STATES[problem.state].confirmations or CHECKS_TO_CONFIRM
         if incident.undelivered_text or incident.checks_present >= required_checks:

@@ -128,7 +128,6 @@ class AlertMessage(Struct):
 
 
 def _format_problem(entry: dict[str, Any], max_length: int) -> str:
-    """Returns the text for one serialized alert."""
     text = f"{entry['queue']}: {_truncate_middle(entry['what'], max_length)} [{entry['state']}]"
     if entry["reason"] != AlertReason.NEW:
         text += f" ({entry['reason']})"

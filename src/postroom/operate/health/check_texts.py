@@ -142,7 +142,6 @@ def waits_after_reload(reports: Sequence[ConsumerReport]) -> bool:
 
 
 def _describe_exceeded_threshold(judgement: Judgement, thresholds: CheckThresholds) -> str:
-    """Returns a sentence with the time to clear that a backlog has exceeded."""
     if judgement.state is CheckState.BACKLOG_BURST:
         warning_threshold, critical_threshold = thresholds.burst
         backlog_kind = "a sudden backlog"

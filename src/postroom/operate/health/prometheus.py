@@ -190,7 +190,6 @@ def _format_named_counters(today: Mapping[str, Mapping[str, Outcomes]]) -> Itera
 
 
 def _outcome_samples(labels: dict[str, str], counts: Outcomes) -> list[tuple[dict[str, str], int]]:
-    """Returns one sample with these labels for each outcome."""
     return [(labels | {"outcome": outcome}, getattr(counts, outcome)) for outcome in OUTCOMES]
 
 

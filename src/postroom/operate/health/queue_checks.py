@@ -59,7 +59,6 @@ def check_queues(broker: Broker, check_name: str, queues: list[str], get_thresho
 def _check_all_problems(
     broker: Broker, listing: QueueListing, queues: list[str], get_thresholds: ThresholdLookup
 ) -> CheckResult:
-    """Runs the check ``problems``, which reports problems of every kind."""
     finder = ProblemFinder(broker, get_thresholds)
     if queues:
         problems = _filter_by_queue(queues, [*finder.find_in_queues(listing), *find_policy_problems(broker)])
