@@ -4,8 +4,8 @@ The answer depends on the settings and the names of files, and never on what a p
 servers and workers agree.
 """
 
-import sys
 from functools import cache
+from importlib import import_module
 
 from django.apps import apps
 
@@ -29,7 +29,7 @@ def is_task_module(module: str) -> bool:
 
 def task_paths() -> list[str]:
     """Imports the task modules, and returns the dotted paths of their tasks."""
-    paths = [f"{module}.{name}" for module in task_modules() for name in list(vars(sys.modules[module]))]
+    paths = [f"{module}.{name}" for module in task_modules() for name in list(vars(import_module(module)))]
     return list(filter(defined_task, paths))
 
 

@@ -2,14 +2,13 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from importlib import import_module
 from typing import Any
 
 from postroom.extend import Route, find_route
 
 from .api import InvalidTask
 from .calls import TaskCall, own_queue_name, queue_for
-from .discovery import task_modules
+from .discovery import task_paths
 from .options import PostroomTask, defined_task
 from .queues import own_queue, task_queues
 from .results import import_task
@@ -61,8 +60,7 @@ def tasks_of_queue(queue: str) -> list[PostroomTask]:
     """Returns the tasks of the installed apps that are enqueued in this queue. It imports their modules."""
     if queue not in task_queues:
         return []
-    paths = [f"{module}.{name}" for module in task_modules() for name in list(vars(import_module(module)))]
-    return [task for task in map(defined_task, paths) if task and queue_of_call(task, task.backend) == queue]
+    return [task for task in map(defined_task, task_paths()) if task and queue_of_call(task, task.backend) == queue]
 
 
 @dataclass(frozen=True)

@@ -112,7 +112,7 @@ def declare_task(project, *, is_discovered=True):
     alias = "first" if project.second_backend is None else "second"
     options = {"first": project.backend, "second": project.second_backend or {}}
     with (
-        patch.object(queues, "task_modules", return_value=[]),
+        patch.object(queues, "task_paths", return_value=[]),
         override_settings(TASKS={name: {"BACKEND": BACKEND, "OPTIONS": each} for name, each in options.items()}),
         patch.object(queues, "is_task_module", return_value=is_discovered),
         patch.dict(globals(), advised_task=task(backend=alias, **project.decorator)(advised_task)),

@@ -243,7 +243,7 @@ def test_a_task_of_django_is_enqueued_and_run_again(postroom, root, monkeypatch)
     from site_.tasks import add
 
     # The project has no app of its own, and its task imports the API in a way that only tests do.
-    monkeypatch.setattr("postroom.processors.tasks.routing.task_modules", lambda: ["site_.tasks"])
+    monkeypatch.setattr("postroom.processors.tasks.discovery.task_modules", lambda: ["site_.tasks"])
     again = finished("tasks.default", {"task": add.module_path, "args": [1], "kwargs": {"b": 2}}, add.module_path, {})
     responses = [submit(root, "/queues/enqueue/tasks.default/", a="3", b="4"), submit(root, again)]
     postroom.drain()
@@ -262,7 +262,7 @@ def closing(request, monkeypatch):
 
     typed_tasks.calls.clear()
     if request.param == "task":
-        monkeypatch.setattr("postroom.processors.tasks.routing.task_modules", lambda: ["site_.typed_tasks"])
+        monkeypatch.setattr("postroom.processors.tasks.discovery.task_modules", lambda: ["site_.typed_tasks"])
         return "tasks.default"
     if request.param == "job":
         job("close")(typed_tasks.close_account.func)
@@ -458,7 +458,7 @@ def test_a_task_repeats_arguments_that_differ_from_their_annotations_but_no_text
 
 
 def test_a_task_takes_any_json_for_an_annotation_that_cannot_be_checked(postroom, root, monkeypatch):
-    monkeypatch.setattr("postroom.processors.tasks.routing.task_modules", lambda: ["site_.loose_tasks"])
+    monkeypatch.setattr("postroom.processors.tasks.discovery.task_modules", lambda: ["site_.loose_tasks"])
     path = "/queues/enqueue/tasks.default/"
     arguments = {"user": "7", "unknown": "x", "when": "today", "limit": "null"}
     assert b"numbers[1] must be a whole" in submit(root, path, **arguments, numbers='[1, "a"]').content
