@@ -9,7 +9,7 @@ from django.db.models import QuerySet
 from postroom.django.toolkit import Value, on_primary
 from postroom.processors.durations import DAY, seconds_of_setting
 from postroom.processors.rows import erase_rows
-from postroom.processors.users import id_of
+from postroom.processors.users import email_of, id_of
 
 from .models import ErrorKind, ErrorSample, SourceMap
 from .secrets import REMOVED
@@ -19,11 +19,7 @@ def forget(user: Any) -> None:
     """Deletes the reports of this user's errors, and those that contain the user's e-mail address. The counts stay.
     Pass the user object, because the address cannot be read from an id."""
     ErrorSample.objects.filter(user=id_of(user)).delete()
-    get_field_name = getattr(user, "get_email_field_name", None)
-    if not get_field_name:
-        return
-    address = str(getattr(user, get_field_name(), "") or "")
-    if address:
+    if hasattr(user, "get_email_field_name") and (address := email_of(user)):
         erase(Value(address), delete=True)
 
 
