@@ -12,6 +12,7 @@ from django.utils import timezone
 from freezegun import freeze_time
 
 from postroom import Retry, job
+from postroom.base.system import time_of_day
 from postroom.core.runtime import runtime
 from postroom.django.apps import import_handlers
 from postroom.django.schedules import workers
@@ -54,6 +55,8 @@ def test_a_short_interval_needs_no_library(postroom: Any, db: None) -> None:
     def report() -> None: ...
 
     postroom.advance(DAY)
+    # The relay rounds due times up to 0.1 s, so the periods must not end just after the time of a run.
+    postroom.advance(7.5 - time_of_day.now() % 5)
     Schedule.objects.create(name="report", queue="advanced-report", payload={}, every="5s")
     assert [postroom.advance(15).done for _ in range(3)] == [3, 3, 3]
 
