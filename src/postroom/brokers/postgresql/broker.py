@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
@@ -24,6 +24,7 @@ from postroom.brokers.tables.columns import encoded, message
 from postroom.brokers.tables.watch import own
 
 from . import address, claims, deletion, faults, liveness, offsets
+from . import statements as sql
 from .connection import PostgreSQLConnection
 from .controls import PostgreSQLControls
 from .drain import taker
@@ -34,21 +35,7 @@ from .pauses import SET_PAUSED
 from .publish import PostgreSQLPublisher
 from .replies import PostgreSQLReplies
 from .results import results
-from .schema import DECLARE, NOW
-from .statements import (
-    ADD_DEAD,
-    APPEND_AGAIN,
-    DELETE_DELAYED_WITH_PREFIX,
-    DELETE_READY,
-    EVENTS_IN_RANGE,
-    FIND,
-    HOLDERS,
-    PURGE_DELAYED,
-    PURGE_SOME_DELAYED,
-    REQUEUE,
-    STATEMENTS,
-    for_each_queue,
-)
+from .schema import DECLARE
 from .streams import Reader, Streams
 from .transactions import PostgreSQLTransactions
 
@@ -65,7 +52,7 @@ class PostgreSQLBroker(TableBroker):
     """Queues in the database that ``url`` names (see ``address.server``). The first use creates the tables. Counts
     above 10,000 are estimates."""
 
-    statements = STATEMENTS
+    statements = sql.STATEMENTS
     _publisher: PostgreSQLPublisher
 
     def __init__(
@@ -145,7 +132,7 @@ class PostgreSQLBroker(TableBroker):
         """Sends a question about an event to the sessions that hold it, or a request for reports to all live
         sessions, and passes their answers to ``take``."""
         if not isinstance(question, ReportQuestion) and is_for_holder(question):
-            sessions = self._rows(HOLDERS, question.queue, question.event)
+            sessions = self._rows(sql.HOLDERS, question.queue, question.event)
         else:
             sessions = self._rows(liveness.LIVE)
         from . import questions  # a process that only publishes asks nobody
@@ -166,10 +153,10 @@ class PostgreSQLBroker(TableBroker):
         is_listing = on_deleted([])
         with self._separate_connection() as connection:
             # The delayed first: those that become due meanwhile are found among the ready.
-            while is_listing and (rows := connection.execute(PURGE_SOME_DELAYED, (queue, PURGE_BATCH_SIZE))):
+            while is_listing and (rows := connection.execute(sql.PURGE_SOME_DELAYED, (queue, PURGE_BATCH_SIZE))):
                 deleted += len(rows)
                 is_listing = on_deleted([message(*row) for row in rows])
-            deleted += connection.change(PURGE_DELAYED, queue)
+            deleted += connection.change(sql.PURGE_DELAYED, queue)
             with taker(connection) as session:
                 for page in session.pages(queue, PURGE_BATCH_SIZE):
                     events = session.messages(page) if is_listing else []
@@ -196,17 +183,12 @@ class PostgreSQLBroker(TableBroker):
         return bool(self._rows("SELECT 1 FROM postroom.queues WHERE name = $1 AND paused", queue))
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
-        rows = [
-            (
-                letter.published,
-                letter.id.replace("\0", ""),
-                encoded(letter.headers),
-                letter.body,
-            )  # no text may have a \0
+        rows = [  # No text may have a NUL character.
+            (letter.published, letter.id.replace("\0", ""), encoded(letter.headers), letter.body)
             for letter in letters
         ]
         self.declare(queue)
-        self._rows(ADD_DEAD, queue, *map(list, zip(*rows, strict=True)))
+        self._rows(sql.ADD_DEAD, queue, *map(list, zip(*rows, strict=True)))
 
     # See ``TableBroker``.
 
@@ -216,7 +198,7 @@ class PostgreSQLBroker(TableBroker):
 
     def _rows_by_queue(self, statement: str, queues: Sequence[str], *values: Any) -> dict[str, list[tuple[Any, ...]]]:
         rows_by_queue: dict[str, list[tuple[Any, ...]]] = {queue: [] for queue in queues}
-        for row in self._rows(for_each_queue(statement), list(queues), *values):
+        for row in self._rows(sql.for_each_queue(statement), list(queues), *values):
             rows_by_queue[row[0]].append(row[1:])
         return rows_by_queue
 
@@ -227,19 +209,19 @@ class PostgreSQLBroker(TableBroker):
     def _requeue(self, queue: str, letters: Sequence[tuple[int, Headers]]) -> int:
         rows = [(number, lane_of(queue, headers), encoded(headers)) for number, headers in letters]
         with self._use() as connection:
-            return connection.change(REQUEUE, *map(list, zip(*rows, strict=True)))
+            return connection.change(sql.REQUEUE, *map(list, zip(*rows, strict=True)))
 
     def _delete_waiting(self, queue: str, event_id: str) -> CancelOutcome:
         with self._use() as connection:
             liveness.remove_dead(connection)
-            rows = connection.execute(FIND, (queue, event_id))
+            rows = connection.execute(sql.FIND, (queue, event_id))
             if sum(_delete(connection, lane, seq) for *_, lane, seq, holder in rows if holder is None):
                 return CancelOutcome.CANCELLED
         return CancelOutcome.UNCONFIRMED if rows else CancelOutcome.TOO_LATE
 
     def _delete_even_if_held(self, queue: str, event_id: str) -> None:
         with self._use() as connection:
-            for *_, lane, seq, _ in connection.execute(FIND, (queue, event_id)):
+            for *_, lane, seq, _ in connection.execute(sql.FIND, (queue, event_id)):
                 if lane is not None:
                     connection.change("DELETE FROM postroom.events WHERE lane = $1 AND seq = $2", lane, seq)
 
@@ -255,23 +237,17 @@ class PostgreSQLBroker(TableBroker):
         with self._use() as connection:
             liveness.remove_dead(connection)
             # The delayed first: those that become due meanwhile are found among the ready.
-            connection.change(DELETE_DELAYED_WITH_PREFIX, queue, prefix)
-        rows = self._rows(EVENTS_IN_RANGE, queue, prefix, end_of_prefix(prefix))
+            connection.change(sql.DELETE_DELAYED_WITH_PREFIX, queue, prefix)
+        rows = self._rows(sql.EVENTS_IN_RANGE, queue, prefix, end_of_prefix(prefix))
         for start in range(0, len(rows), DISCARD_BATCH_SIZE):
             for lane, events in groupby(rows[start : start + DISCARD_BATCH_SIZE], itemgetter(0)):
                 with self._use() as connection:
                     _delete_ready(connection, lane, [seq for _, seq in events])
 
-    def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
-        update = f"UPDATE postroom.events SET headers = $3, since = {NOW} WHERE lane = $1 AND seq = $2"  # noqa: S608
+    def _change_headers(self, statement: str, queue: str, events: Sequence[Stored]) -> int:
         with self._use() as connection:
             rows = [(lane_of(queue, event.headers), number, encoded(event.headers)) for number, event in events]
-            return sum(connection.change(update, *row) for row in rows)
-
-    def _append_again(self, queue: str, events: Sequence[Stored]) -> int:
-        with self._use() as connection:
-            rows = [(lane_of(queue, event.headers), number, encoded(event.headers)) for number, event in events]
-            return sum(connection.change(APPEND_AGAIN, *row) for row in rows)
+            return sum(connection.change(statement, *row) for row in rows)
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         with self._separate_connection() as connection, taker(connection) as session:
@@ -296,18 +272,15 @@ class PostgreSQLBroker(TableBroker):
     def _separate_connection(self) -> Iterator[PostgreSQLConnection]:
         """Yields a separate connection without a timeout, for slow work that must not block other calls."""
         link = Link(self._server)
-        try:
-            with faults.as_broker_error(self._server), link.use(math.inf) as connection:
-                yield connection
-        finally:
-            link.close()
+        with closing(link), faults.as_broker_error(self._server), link.use(math.inf) as connection:
+            yield connection
 
 
 def _delete(connection: PostgreSQLConnection, lane: str | None, seq: int) -> int:
     """Deletes an event unless a session holds it, and returns the number of rows deleted. ``lane`` is None for a
     delayed event."""
     if lane is None:
-        return connection.change(STATEMENTS.delete_delayed, [seq])
+        return connection.change(sql.STATEMENTS.delete_delayed, [seq])
     return _delete_ready(connection, lane, [seq])
 
 
@@ -318,6 +291,6 @@ def _delete_ready(connection: PostgreSQLConnection, lane: str, seqs: list[int]) 
         schema = connection.server.schema
         for lock in (claims.lock_of_lines(schema, queue_of(lane)), claims.lock_of(schema, lane)):
             trip.execute("SELECT pg_advisory_xact_lock($1)", (lock,))
-        deleted = trip.execute(DELETE_READY, (lane, seqs))
+        deleted = trip.execute(sql.DELETE_READY, (lane, seqs))
         trip.commit()
         return deleted.rowcount

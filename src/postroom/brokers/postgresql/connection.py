@@ -5,7 +5,7 @@ import os
 import select
 import time
 import weakref
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -16,7 +16,7 @@ from psycopg.pq import TransactionStatus
 
 from . import arrays
 from .login import Credentials
-from .round_trip import PendingResult, PreparedStatements, RoundTrip
+from .round_trip import PendingResult, PreparedStatements, RoundTrip, Statement
 
 _T = TypeVar("_T")
 
@@ -199,10 +199,13 @@ class PostgreSQLConnection:
         - ``#question SESSION`` and ``#subscribers QUEUE`` (see ``lanes``)
         - an empty string, which makes all consumers poll for changes"""
         with suppress(psycopg.Error):  # consumers also poll
-            if len(payloads) == 1:
-                self.execute("SELECT pg_notify($1, $2)", (self.server.schema, *payloads))
-            else:
-                self.execute("SELECT pg_notify($1, unnest($2::text[]))", (self.server.schema, list(payloads)))
+            self.execute(*self.notifying(payloads))
+
+    def notifying(self, payloads: Collection[str]) -> Statement:
+        """Returns the statement that ``notify`` runs."""
+        if len(payloads) == 1:
+            return "SELECT pg_notify($1, $2)", (self.server.schema, *payloads)
+        return "SELECT pg_notify($1, unnest($2::text[]))", (self.server.schema, arrays.texts(sorted(payloads)))
 
     def notifications(self) -> list[str]:
         """Returns the payloads of the notifications that have arrived, without blocking."""

@@ -13,6 +13,7 @@ from .connection import IMPATIENT, PostgreSQLConnection
 from .namespace import lock_number
 from .offsets import NUMBERING_BATCH_SIZE, numbered
 from .schema import NOW
+from .sequences import last_rows
 
 TRIM_SIZE: Final = 2000
 """The maximum number of entries that one call deletes from a stream, which takes some ten milliseconds."""
@@ -21,17 +22,7 @@ REPLY_BATCH_SIZE: Final = 1000
 _BUSY_INTERVAL: Final = 1.0  # seconds between calls while more may be left to delete
 _IDLE_INTERVAL: Final = 60.0
 
-# Each step is one lookup at the end of an index, however many entries a stream has.
-_STREAMS: Final = """
-WITH RECURSIVE names (stream) AS (
-    (SELECT stream FROM postroom.entries ORDER BY stream DESC, seq DESC LIMIT 1)
-    UNION ALL
-    SELECT (SELECT e.stream FROM postroom.entries e WHERE e.stream < names.stream
-            ORDER BY e.stream DESC, e.seq DESC LIMIT 1)
-    FROM names WHERE names.stream IS NOT NULL
-)
-SELECT stream FROM names WHERE stream IS NOT NULL
-"""
+_STREAMS: Final = f"SELECT name FROM {last_rows('entries', 'stream')}"  # noqa: S608
 
 # $1 stream, $2 seconds that entries are kept, $3 bytes, $4 lock. The newest row stays: it says which offset is next.
 # With a list alone, the planner reads the whole stream if it was short when that was last counted.

@@ -3,6 +3,7 @@
 import random
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Any, Final
 
 from psycopg import errors
@@ -182,11 +183,8 @@ class PostgreSQLSegments:
         if self._is_bloated(size * VACUUM_FROM, suspected=self._unvacuumed > size / 10):
             self._unvacuumed = 0
             link = Link(self._link.server)
-            try:
-                with faults.as_broker_error(link.server), link.use() as connection:
-                    connection.maintain(within(f"VACUUM (SKIP_LOCKED) {', '.join(_TABLES)}", link.server.schema))
-            finally:
-                link.close()
+            with closing(link), faults.as_broker_error(link.server), link.use() as connection:
+                connection.maintain(within(f"VACUUM (SKIP_LOCKED) {', '.join(_TABLES)}", link.server.schema))
 
     def size(self) -> int:
         return int(self._run((_SIZE, ()))[0][0])

@@ -179,8 +179,7 @@ class PostgreSQLLines(LineStore):
 
     def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
         if not cursor:
-            for lane in self._subscription.lanes.values():
-                lane.empty = False
+            self._subscription.expect_events()
             cursor[""] = b""  # the lines are no longer new
         is_stopping = not self._subscription.prefetch  # Then no poll says which lanes have events.
         names = [lane.name for lane in self._subscription.lanes.values() if is_stopping or not lane.empty]

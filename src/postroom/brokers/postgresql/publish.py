@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import psycopg
 
@@ -50,8 +50,6 @@ INSERT INTO postroom.entries (published, stream, id, headers, body) SELECT {_COL
 """  # noqa: S608
 _EVENT: Final = f"INSERT INTO postroom.events ({_COLUMNS}) VALUES ($1, $2, $3, $4, $5)"  # noqa: S608
 """Inserts a single event, which is faster without arrays."""
-_NOTIFY: Final = "SELECT pg_notify($1, name) FROM unnest($2::text[]) name"
-_NOTIFY_ONE: Final = "SELECT pg_notify($1, $2)"
 
 _RECONNECT_STATES: Final = ("25006", "42P01", "3F000", "57P01", "57P03")
 """SQLSTATEs that a new connection may cure: the server is read-only, lacks the tables, or is shutting down."""
@@ -151,9 +149,9 @@ class PostgreSQLPublisher(TablePublisher):
                 task()
         payloads = {task for task in tasks if isinstance(task, str)}
         if payloads:
-            self._try(lambda connection: self._notify(connection.execute, payloads))
+            self._try(lambda connection: connection.execute(*connection.notifying(payloads)))
 
-    def _try(self, do: Callable[[PostgreSQLConnection], None]) -> None:
+    def _try(self, do: Callable[[PostgreSQLConnection], object]) -> None:
         """Runs ``do`` on a best-effort basis, ignoring database errors."""
         with suppress(psycopg.Error, PostroomError), self._link.use(TASK_TIMEOUT) as connection:
             do(connection)
@@ -179,7 +177,7 @@ class PostgreSQLPublisher(TablePublisher):
                 end = trip.commit()
                 payloads = _payloads(calls)
                 if payloads:  # in a transaction of its own: it takes a lock that all commits share
-                    self._notify(trip.execute, payloads)
+                    trip.execute(*connection.notifying(payloads))
                     trip.commit()
                 trip.receive(end)
                 if trip.error is not None:
@@ -213,12 +211,6 @@ class PostgreSQLPublisher(TablePublisher):
         if new:
             connection.execute(DECLARE, [arrays.texts(sorted(new))])
             self._link.declared |= new
-
-    def _notify(self, execute: Callable[[str, Sequence[Any]], object], payloads: set[str]) -> None:
-        if len(payloads) == 1:
-            execute(_NOTIFY_ONE, [self._server.schema, *payloads])
-        else:
-            execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
 
     def _retry_or_fail(self, calls: list[PublishCall], error: Exception) -> list[PublishCall]:
         """Disconnects after ``error``, which has kept these calls from being written. Returns the calls to retry,
@@ -274,10 +266,8 @@ def _payloads(calls: list[PublishCall]) -> set[str]:
     lanes = Counter(lane_of(call.queue, message.headers) for call in ready for message in call.messages)
     payloads = {_payload(lane, events, None) for lane, events in lanes.items()}
     if delays:
-        due_payload = _payload("", 1, min(delays))
-        if due_payload:
-            payloads.add(due_payload)
-    return payloads
+        payloads.add(_payload("", 1, min(delays)))
+    return payloads - {""}
 
 
 def _payload(lane: str, events: int, due: float | None) -> str:

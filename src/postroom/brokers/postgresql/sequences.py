@@ -10,23 +10,25 @@ MARGIN: Final = 10_000
 """How many numbers are skipped when a sequence is advanced, because other sessions may be drawing from it."""
 
 
-def _highest(table: str, group: str) -> str:
-    """Returns SQL for the highest ``seq`` of a table with the key ``(group, seq)``: one index lookup per group."""
+def last_rows(table: str, group: str) -> str:
+    """Returns a subquery for the ``name`` and the highest ``seq`` of each group in a table with the key ``(group,
+    seq)``. It takes one lookup for each group, at its end in the index, where the live rows are."""
     last = f"SELECT {group}, seq FROM postroom.{table} {{}} ORDER BY {group} DESC, seq DESC LIMIT 1"  # noqa: S608
     return f"""(
     WITH RECURSIVE ends (name, seq) AS (
         ({last.format("")})
         UNION ALL
         SELECT previous.* FROM ends, LATERAL ({last.format(f"WHERE {group} < ends.name")}) previous
-    ) SELECT max(seq) FROM ends)"""  # noqa: S608
+    ) SELECT * FROM ends) last_rows"""  # noqa: S608
 
 
 # Only the owner of a table may read and set its sequence, unless that was granted. CASE fixes the order of the tests.
 BEHIND: Final = f"""
 SELECT name, highest + {MARGIN} FROM (
     SELECT pg_get_serial_sequence(relation, 'seq') AS name, highest FROM (VALUES
-        ('postroom.events', greatest({_highest("events", "lane")}, (SELECT max(seq) FROM postroom.positions))),
-        ('postroom.entries', {_highest("entries", "stream")}),
+        ('postroom.events', greatest(
+            (SELECT max(seq) FROM {last_rows("events", "lane")}), (SELECT max(seq) FROM postroom.positions))),
+        ('postroom.entries', (SELECT max(seq) FROM {last_rows("entries", "stream")})),
         ('postroom.delayed', (SELECT max(seq) FROM postroom.delayed)),
         ('postroom.dead', (SELECT max(seq) FROM postroom.dead))
     ) used (relation, highest)

@@ -159,10 +159,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         return any(subscription.wanted() for subscription in self._subscriptions.active())
 
     def _sleep(self, seconds: float) -> None:
-        has_news = self._hear()
-        if not has_news:
-            has_news = self.commands.sleep(seconds, self._link.fileno())
-        if has_news:
+        if self._hear() or self.commands.sleep(seconds, self._link.fileno()):
             self._hear()
 
     def _hear(self) -> bool:
@@ -204,13 +201,13 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
             self._poll_timer.bring_forward()  # the first events with keys
         elif keyed is not None:
             if not called and name == subscription.queue:
-                _expect_events(subscription)
+                subscription.expect_events()
                 keyed.on_arrived()
             elif not called or is_called(called, subscription.rank, subscription.sessions):
                 lane.empty = False
                 keyed.on_arrived()
         elif not called:
-            _expect_events(subscription)
+            subscription.expect_events()
         elif is_called(called, subscription.rank, subscription.sessions):
             lane.empty = False
             if subscription.room(lane) <= 0:
@@ -237,7 +234,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
                 subscription.is_new = True
                 subscription.held = subscription.held_urgent = 0
                 subscription.postponed.clear()
-                _expect_events(subscription)
+                subscription.expect_events()
             self._lease.previous.add(self._lease.session)
             self._lose(why, self._lease.confirmed_at + RECONNECT_GRACE)
         return why, False
@@ -332,12 +329,9 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
             self._expiry_timer.at = now + delete_expired(connection)
         if self._sweep.timer.is_due(now):
             self._sweep_lanes(connection)
-            self._look_for_index(connection)
+            if not self._has_arrival_index:
+                self._has_arrival_index = all(index.name != ARRIVAL_INDEX for index in indexes.missing(connection))
         self._subscriptions.rest(self._is_idle)
-
-    def _look_for_index(self, connection: PostgreSQLConnection) -> None:
-        if not self._has_arrival_index:
-            self._has_arrival_index = all(index.name != ARRIVAL_INDEX for index in indexes.missing(connection))
 
     def _adopt(self, connection: PostgreSQLConnection) -> None:
         """Takes over the claims of this consumer's previous sessions, and redelivers their events."""
@@ -500,14 +494,9 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         def answer(listener: Listener) -> None:
             body = b"\n".join(answers.lines(listener.on_question(question)))
             command = SessionCommand(lambda turn: cast("PostgreSQLTurn", turn).answer(asker, str(seq), expires, body))
-            self.commands.put(command, urgent=True)
+            self.commands.put(command)
 
         self._post(self._session.tell, answer)
-
-
-def _expect_events(subscription: PostgreSQLSubscription) -> None:
-    for lane in subscription.lanes.values():
-        lane.empty = False
 
 
 def _column(result: PendingResult | None) -> list[Any]:

@@ -413,16 +413,16 @@ SELECT published, {NOW}, lane, id, headers, body FROM gone ORDER BY due, seq
 """,  # noqa: S608
     delete_delayed="DELETE FROM postroom.delayed WHERE seq = ANY ($1)",
     delete_dead="DELETE FROM postroom.dead WHERE seq = ANY ($1)",
-)
-
-# $1 lane, $2 number, $3 headers
-APPEND_AGAIN: Final = f"""
+    # $1 lane, $2 number, $3 headers
+    set_headers=f"UPDATE postroom.events SET headers = $3, since = {NOW} WHERE lane = $1 AND seq = $2",  # noqa: S608
+    append_again=f"""
 WITH gone AS (
     DELETE FROM postroom.events WHERE lane = $1 AND seq = $2 RETURNING *
 )
 INSERT INTO postroom.events (published, since, lane, id, headers, body)
 SELECT published, {NOW}, lane, id, $3, body FROM gone
-"""  # noqa: S608
+""",  # noqa: S608
+)
 
 # $1 numbers of dead letters, $2 their lanes, $3 their headers
 REQUEUE: Final = f"""

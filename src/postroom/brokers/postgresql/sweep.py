@@ -43,17 +43,7 @@ unnest($1::text[]) wanted (name), LATERAL (
     SELECT * FROM postroom.positions WHERE lane = wanted.name ORDER BY place DESC LIMIT 1) position
 """
 
-# A skip scan, with one lookup for each lane that has events. The live rows of a lane are at its end.
-_OCCUPIED: Final = """
-WITH RECURSIVE occupied (lane) AS (
-    (SELECT lane FROM postroom.events ORDER BY lane DESC, seq DESC LIMIT 1)
-    UNION ALL
-    SELECT (SELECT e.lane FROM postroom.events e WHERE e.lane < occupied.lane
-            ORDER BY e.lane DESC, e.seq DESC LIMIT 1)
-    FROM occupied WHERE occupied.lane IS NOT NULL
-)
-SELECT lane FROM occupied WHERE lane IS NOT NULL
-"""
+_OCCUPIED: Final = f"SELECT name FROM {sequences.last_rows('events', 'lane')}"  # noqa: S608
 
 # One statement has one snapshot, so this needs no lock. $1 lanes
 _UNREACHABLE: Final = f"""

@@ -131,6 +131,10 @@ class PostgreSQLSubscription(TableSubscription, kw_only=True):
     def add_shards(self) -> None:
         self.lanes |= {name: Lane(name) for name in lanes(self.queue) if name not in self.lanes}
 
+    def expect_events(self) -> None:
+        for lane in self.lanes.values():
+            lane.empty = False
+
     def room(self, lane: Lane) -> int:
         """Returns how many events of this lane may be claimed."""
         free = self.prefetch - self.held
@@ -226,8 +230,7 @@ class PostgreSQLTurn:
                 values = self._session, claim.id, sorted(returned), kept, new_claim_id(self._session)
                 self._give_backs.append(PendingStatement(claims.GIVE_BACK, values, queue if keyed is None else None))
             if keyed is None:
-                for lane in self._subscriptions[queue].lanes.values():
-                    lane.empty = False
+                self._subscriptions[queue].expect_events()
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> PendingStatement:
@@ -296,8 +299,7 @@ class PostgreSQLTurn:
         is_repeated = (subscription.prefetch, subscription.beyond) == (prefetch, beyond)
         if subscription.prefetch == 0 or (keys is None and is_repeated):
             self.subscribed = subscription.is_new = True
-            for lane in subscription.lanes.values():
-                lane.empty = False
+            subscription.expect_events()
         elif keys is None:  # its events may have been announced to another session
             subscription.lanes[queue].empty = False
         subscription.prefetch = prefetch
@@ -359,10 +361,9 @@ class PostgreSQLTurn:
     def receive(self, claim: ClaimRow, rows: list[tuple[Any, ...]]) -> list[Delivery]:
         """Counts the events of a claim from a queue's lines as held, and returns their deliveries. Deletes the claim
         if it has none."""
-        subscription = self._subscriptions[queue_of(claim.lane)]
         self.deliveries = []
         self._empty_claims = []
-        self._received(subscription, subscription.lanes[claim.lane], claim, rows)
+        self._received(claim, rows)
         self._delete_empty()
         return self.deliveries
 
@@ -372,8 +373,7 @@ class PostgreSQLTurn:
         with self._connection.round_trip() as trip:
             fetched = [(claim, self._fetch(trip, claim)) for claim in adopted]
         for claim, events in fetched:
-            subscription = self._subscriptions[queue_of(claim.lane)]
-            self._received(subscription, subscription.lanes[claim.lane], claim, events.fetchall())
+            self._received(claim, events.fetchall())
         self._delete_empty()
         for delivery in self.deliveries:
             if (keyed := self._keyed.get(delivery.queue)) is not None:
@@ -422,16 +422,15 @@ class PostgreSQLTurn:
                         self.more.add(lane.name)
                 lane.drained = lane.empty and not lane.blocked
                 if size:
-                    self._received(subscription, lane, claim, events.fetchall())
+                    self._received(claim, events.fetchall())
 
         return receive
 
     def _fetch(self, trip: RoundTrip, claim: ClaimRow) -> PendingResult:
         return trip.execute(claims.FETCH, (claim.id, self._session, claim.lane), binary=True)
 
-    def _received(
-        self, subscription: PostgreSQLSubscription, lane: Lane, claim: ClaimRow, rows: list[tuple[Any, ...]]
-    ) -> None:
+    def _received(self, claim: ClaimRow, rows: list[tuple[Any, ...]]) -> None:
+        subscription = self._subscriptions[queue_of(claim.lane)]
         rows.sort()
         size = 0
         is_ordered = subscription.demand is not None and subscription.demand.rules.ordered
@@ -445,7 +444,7 @@ class PostgreSQLTurn:
             if is_ordered and (key := h.key(message.headers)) is not None:
                 claim.keys[seq] = key
             self.deliveries.append(Delivery(subscription.queue, message, returns, seq, epoch=self._epoch))
-        subscription.claimed(claim.left, size, urgent=lane.urgent)
+        subscription.claimed(claim.left, size, urgent=claim.lane.endswith(URGENT))
         if not claim.left:
             self._empty_claims.append(claim)
 
@@ -548,7 +547,7 @@ class PostgreSQLTurn:
                     )
                 else:
                     lane = self._keep_claimed(change.moves)
-                    self._subscriptions[queue_of(lane.name)].claimed(1, 0, urgent=lane.urgent)
+                    self._subscriptions[queue_of(lane)].claimed(1, 0, urgent=lane.endswith(URGENT))
         with self._connection.round_trip() as trip:
             return self._settle(trip, [])
 
@@ -589,15 +588,14 @@ class PostgreSQLTurn:
             self._done[claim.lane][1].append(claim.id)
         return claim.lane
 
-    def _keep_claimed(self, seq: int) -> Lane:
+    def _keep_claimed(self, seq: int) -> str:
         """Undoes ``_let_go`` for a settled event, except that it does not count as held. Returns its lane."""
         claim = self._settled.pop(seq)
-        lane = self._subscriptions[queue_of(claim.lane)].lanes[claim.lane]
         if not claim.left:
             self._done[claim.lane][1].remove(claim.id)
         claim.left += 1
         self._in_hand[seq] = claim
-        return lane
+        return claim.lane
 
 
 def new_claim_id(session: int) -> int:

@@ -26,25 +26,12 @@ from postroom.brokers.tables.columns import encoded, message
 from postroom.errors import BrokerError
 
 from . import address, cleanup, deletion, faults, liveness, streams, wake
+from . import statements as sql
 from .connection import Handle
 from .controls import SQLiteControls
 from .publish import SQLitePublisher
 from .results import results
-from .schema import BLOCKED, DELAYED, NOW, READY, declare, queue_id
-from .statements import (
-    APPEND_AGAIN,
-    DEAD_SESSIONS,
-    DELETE_DELAYED,
-    DELETE_NOT_DELAYED,
-    DELETE_UNHELD,
-    DELETE_UNHELD_RANGE,
-    DELETE_WAITING,
-    HOLDERS,
-    LATEST_SUPERSEDED,
-    READY_TO_MOVE,
-    REQUEUE,
-    STATEMENTS,
-)
+from .schema import BLOCKED, DELAYED, READY, declare, queue_id
 
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
@@ -66,7 +53,7 @@ class SQLiteBroker(TableBroker):
     file and its folder. Beside it are SQLite's ``-wal`` and ``-shm`` and the folders ``-consumers`` and
     ``-history``. Counts of ready events and dead letters above 10,000 are estimates."""
 
-    statements = STATEMENTS
+    statements = sql.STATEMENTS
 
     def __init__(self, url: str) -> None:
         super().__init__()
@@ -143,14 +130,14 @@ class SQLiteBroker(TableBroker):
         for event in messages:
             if supersedes(event.headers):
                 with suppress(BrokerError):  # What is left was due and in a consumer's hand, so it counts as started.
-                    for (published,) in self._rows(LATEST_SUPERSEDED, queue, event.id):
+                    for (published,) in self._rows(sql.LATEST_SUPERSEDED, queue, event.id):
                         self._cancel_superseded(queue, event.id, published)
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Sends a question about an event to the consumers that hold it, or a request for reports to all, and passes
         their answers to ``take``. Every user who may write the file can reach their sockets."""
         if not isinstance(question, ReportQuestion) and is_for_holder(question):
-            rows = self._rows(HOLDERS, question.queue, question.event)
+            rows = self._rows(sql.HOLDERS, question.queue, question.event)
         else:
             rows = self._rows(_ALL_SOCKETS)
         from . import questions  # a process that only publishes asks nobody
@@ -223,26 +210,28 @@ class SQLiteBroker(TableBroker):
     def _requeue(self, queue: str, letters: Sequence[tuple[int, Headers]]) -> int:
         with self._writing() as connection:
             rows = [(urgent(headers), encoded(headers), key(headers), number) for number, headers in letters]
-            connection.executemany(REQUEUE, rows)
+            connection.executemany(sql.REQUEUE, rows)
             numbers = [(number,) for number, _ in letters]
             return connection.executemany("DELETE FROM dead WHERE seq = ?", numbers).rowcount
 
     def _delete_waiting(self, queue: str, event_id: str) -> CancelOutcome:
         self._release_dead_sessions()
         with self._writing() as connection:
-            for statement in (DELETE_DELAYED, DELETE_WAITING):
+            for statement in (sql.DELETE_DELAYED, sql.DELETE_WAITING):
                 if connection.execute(statement, (queue, event_id)).rowcount:
                     return CancelOutcome.CANCELLED
-        return CancelOutcome.UNCONFIRMED if self._rows(HOLDERS, queue, event_id) else CancelOutcome.TOO_LATE
+        return CancelOutcome.UNCONFIRMED if self._rows(sql.HOLDERS, queue, event_id) else CancelOutcome.TOO_LATE
 
     def _delete_even_if_held(self, queue: str, event_id: str) -> None:
         with self._writing() as connection:
-            connection.execute(DELETE_NOT_DELAYED, (queue, event_id))
+            connection.execute(sql.DELETE_NOT_DELAYED, (queue, event_id))
 
     def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> list[Message]:
         with self._writing() as connection:
             return [
-                event for number, event in events if connection.execute(DELETE_UNHELD, (number, event.id)).rowcount
+                event
+                for number, event in events
+                if connection.execute(sql.DELETE_UNHELD, (number, event.id)).rowcount
             ]
 
     def _delete_unheld_items(self, queue: str, prefix: str) -> None:
@@ -251,23 +240,17 @@ class SQLiteBroker(TableBroker):
         deleted = DISCARD_BATCH_SIZE
         while deleted == DISCARD_BATCH_SIZE:
             with self._writing() as connection:
-                deleted = connection.execute(DELETE_UNHELD_RANGE, values).rowcount
+                deleted = connection.execute(sql.DELETE_UNHELD_RANGE, values).rowcount
 
-    def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
-        rows = [(encoded(event.headers), number, event.id) for number, event in events]
-        update = f"UPDATE events SET headers = ?, since = {NOW} WHERE seq = ? AND id = ? AND state = {READY}"  # noqa: S608
-        with self._writing() as connection:
-            return connection.executemany(update, rows).rowcount
-
-    def _append_again(self, queue: str, events: Sequence[Stored]) -> int:
+    def _change_headers(self, statement: str, queue: str, events: Sequence[Stored]) -> int:
         rows = [(encoded(event.headers), number, event.id) for number, event in events]
         with self._writing() as connection:
-            return connection.executemany(APPEND_AGAIN, rows).rowcount
+            return connection.executemany(statement, rows).rowcount
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         self._release_dead_sessions()
         start = (-1 << 62,)  # below the numbers of all urgent events
-        for page in self._pages("SELECT max(seq) FROM events", READY_TO_MOVE, queue, start, MOVE_BATCH_SIZE):
+        for page in self._pages("SELECT max(seq) FROM events", sql.READY_TO_MOVE, queue, start, MOVE_BATCH_SIZE):
             events = [(number, message(*rest)) for number, *rest in page]
             yield [event for _, event in events]
             self._change(self.statements.delete_delayed, events)
@@ -286,7 +269,7 @@ class SQLiteBroker(TableBroker):
     def _release_dead_sessions(self) -> None:
         """Removes dead sessions and their files, and makes their events ready, in case no consumer is running that
         would do it."""
-        dead = self._rows(DEAD_SESSIONS)
+        dead = self._rows(sql.DEAD_SESSIONS)
         if dead:
             with self._writing() as connection:
                 for row in dead:

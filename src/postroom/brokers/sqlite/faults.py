@@ -11,7 +11,8 @@ from pathlib import Path
 from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
-_PERMANENT_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+_REFUSED_CODES = (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+_PERMANENT_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, *_REFUSED_CODES)
 _SIDECAR_SUFFIXES = ("-wal", "-shm", "-consumers", "-sockets", "-history")
 
 
@@ -74,10 +75,7 @@ def explain(error: Exception, path: str) -> str:
 def explain_unshared_files(error: Exception, path: str) -> str:
     """Returns a message with all files beside the database that this user may not write, and the command that repairs
     them. Returns "" if there are none, or if they do not explain the error."""
-    is_refused = isinstance(error, PermissionError) or kind(error) in (
-        sqlite3.SQLITE_CANTOPEN,
-        sqlite3.SQLITE_READONLY,
-    )
+    is_refused = isinstance(error, PermissionError) or kind(error) in _REFUSED_CODES
     if not is_refused or not usable(path):
         return ""
     sidecars = [f"{path}{suffix}" for suffix in _SIDECAR_SUFFIXES]
@@ -89,7 +87,7 @@ def explain_unshared_files(error: Exception, path: str) -> str:
 
 def _is_mounted_read_only(error: Exception, path: str) -> bool:
     """Returns whether the cause is a read-only file system, which SQLite does not tell from missing permissions."""
-    if kind(error) in (sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN):
+    if kind(error) in _REFUSED_CODES:
         with suppress(OSError):
             return bool(os.statvfs(Path(path).parent).f_flag & os.ST_RDONLY)
     return isinstance(error, OSError) and error.errno == errno.EROFS

@@ -21,17 +21,8 @@ from .faults import busy, explain, is_permanent
 from .lines import SQLiteLines
 from .liveness import SessionRow, SQLiteRegistration
 from .pauses import pauses
-from .schema import declare
-from .turn import (
-    SQLiteSubscription,
-    SQLiteTurn,
-    clock_was_set_back,
-    enter,
-    queues_with_blocked,
-    queues_with_ready,
-    restart_delays,
-    standing,
-)
+from .schema import BLOCKED, READY, declare
+from .turn import SQLiteSubscription, SQLiteTurn, clock_was_set_back, enter, queues_with, restart_delays, standing
 
 LOCK_TIMEOUT = 1.0  # seconds that one attempt waits for a locked file
 LONG_LOCKED = 0.1  # seconds of waiting for the write lock, after which other sessions' expired leases are excused
@@ -271,13 +262,13 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             self._subscriptions.activate(self._names[number])
         self._paused = set(paused)
         self._hold_ends = time.monotonic() + min((pause.seconds for pause in paused.values()), default=math.inf)
-        for number, has_urgent, has_others in queues_with_ready(connection):
+        for number, has_urgent, has_others in queues_with(connection, READY):
             subscription = self._subscriptions.get(self._names.get(number, ""))
             if subscription is not None and subscription.prefetch:
                 subscription.urgent = subscription.urgent or bool(has_urgent)
                 subscription.empty = subscription.empty and not has_others
         if self.keyed:
-            for number in queues_with_blocked(connection):
+            for number, _, _ in queues_with(connection, BLOCKED):
                 self._subscriptions.activate(self._names.get(number, ""))
         for subscription in self._subscriptions.active():
             self._report_pause(subscription, paused.get(subscription.id))

@@ -210,18 +210,19 @@ ORDER BY seq LIMIT ?4
     make_due=f"UPDATE events SET due = {NOW}, since = {NOW} WHERE state = {DELAYED} AND seq = ? AND id = ?",  # noqa: S608
     delete_delayed="DELETE FROM events WHERE seq = ? AND id = ?",
     delete_dead="DELETE FROM dead WHERE seq = ? AND id = ?",
+    # Values: headers, number, id
+    set_headers=f"UPDATE events SET headers = ?, since = {NOW} WHERE seq = ? AND id = ? AND state = {READY}",  # noqa: S608
+    append_again=f"""
+UPDATE events SET headers = ?, since = {NOW},
+    seq = CASE WHEN seq < 0 THEN {NEXT_URGENT} ELSE (SELECT max(seq) + 1 FROM events) END
+WHERE seq = ? AND id = ? AND state = {READY}
+""",  # noqa: S608
 )
 
 # Values: whether it is urgent, headers, key, number of the dead letter
 REQUEUE: Final = f"""
 INSERT INTO events (seq, queue, state, published, id, headers, body, key)
 SELECT CASE WHEN ? THEN {NEXT_URGENT} END, queue, {READY}, published, id, ?, body, ? FROM dead WHERE seq = ?
-"""  # noqa: S608
-# Values: headers, number, id
-APPEND_AGAIN: Final = f"""
-UPDATE events SET headers = ?, since = {NOW},
-    seq = CASE WHEN seq < 0 THEN {NEXT_URGENT} ELSE (SELECT max(seq) + 1 FROM events) END
-WHERE seq = ? AND id = ? AND state = {READY}
 """  # noqa: S608
 LINE_ROW: Final = f"SELECT state FROM lines WHERE queue = {_QUEUE} AND key = ?2"  # noqa: S608
 READY_TO_MOVE: Final = f"""

@@ -24,7 +24,7 @@ SELECT coalesce((SELECT "offset" - 1 FROM streams WHERE stream = ?1 AND publishe
                 (SELECT max("offset") FROM streams WHERE stream = ?1), 0)"""
 """Selects the offset before the first entry that was published at or after the time ?2."""
 BEYOND: Final = f'SELECT {_COLUMNS} FROM streams WHERE stream = ? AND "offset" > ? ORDER BY "offset" LIMIT ?'  # noqa: S608
-_ENTRY_AT_OFFSET: Final = f'SELECT {_COLUMNS} FROM streams WHERE "offset" = ?'  # noqa: S608
+_ID_AT_OFFSET: Final = 'SELECT id FROM streams WHERE "offset" = ?'
 # Values: stream, the entry's size, published, id, headers, body
 _APPEND: Final = """
 INSERT OR IGNORE INTO streams (stream, total, published, id, headers, body) VALUES (?1,
@@ -87,10 +87,8 @@ class StreamFollower:
                     self._start = connection.execute(BEFORE, (self._stream, self._since)).fetchall()[0][0]
                 offset = min(offset, self._start)
             elif self._last is not None and is_reopened:
-                stored_ids = [
-                    entry(*row).message.id for row in connection.execute(_ENTRY_AT_OFFSET, (offset,)).fetchall()
-                ]
-                if stored_ids != [self._last]:
+                stored_ids = connection.execute(_ID_AT_OFFSET, (offset,)).fetchall()
+                if stored_ids != [(self._last,)]:
                     raise StreamChanged(
                         f"{self._handle.path} was replaced: its stream {self._stream!r} lacks the entry {self._last}"
                     )

@@ -338,11 +338,10 @@ def standing(connection: sqlite3.Connection, session: int) -> tuple[bool, float 
 
 def enter(connection: sqlite3.Connection, subscription: SQLiteSubscription, session: int) -> None:
     """Stores a session's subscription, and resets its flags ``empty`` and ``waiting``. Call it in a transaction."""
-    connection.execute("INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)", (subscription.id, session))
+    insert = "INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)"
+    connection.execute(insert, (subscription.id, session))
     if subscription.demand is not None:
-        connection.execute(
-            "INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)", (-subscription.id, session)
-        )
+        connection.execute(insert, (-subscription.id, session))
     subscription.empty = subscription.waiting = False
 
 
@@ -368,20 +367,13 @@ def _end(function: str, state: int) -> str:
     return f"SELECT {function}(seq) FROM events WHERE state = {state} AND queue = occupied.id"  # noqa: S608
 
 
-_WITH_READY = _occupied(READY, "ready")
-_WITH_BLOCKED = _occupied(BLOCKED, "blocked")
+_OCCUPIED = {READY: _occupied(READY, "ready"), BLOCKED: _occupied(BLOCKED, "blocked")}
 
 
-def queues_with_ready(connection: sqlite3.Connection) -> list[tuple[int, int, int]]:
-    """Returns the id of each queue that has ready events, whether some are urgent, and whether some are not."""
-    ((rows,),) = connection.execute(_WITH_READY).fetchall()
+def queues_with(connection: sqlite3.Connection, state: int) -> list[tuple[int, int, int]]:
+    """Returns the id of each queue with events in this state, whether some are urgent, and whether some are not."""
+    ((rows,),) = connection.execute(_OCCUPIED[state]).fetchall()
     return decode_rows(rows)
-
-
-def queues_with_blocked(connection: sqlite3.Connection) -> list[int]:
-    """Returns the ids of the queues in which an event waits for an earlier one of its key."""
-    ((rows,),) = connection.execute(_WITH_BLOCKED).fetchall()
-    return [number for number, *_ in decode_rows(rows)]
 
 
 def clock_was_set_back(connection: sqlite3.Connection) -> bool:

@@ -105,6 +105,10 @@ class Statements(Struct, frozen=True, kw_only=True):
     """Makes delayed events due. ``_change`` supplies the parameters of this statement and the next two."""
     delete_delayed: str
     delete_dead: str
+    set_headers: str
+    """Stores the headers of a ready event. ``_change_headers`` supplies the parameters of this one and the next."""
+    append_again: str
+    """Also moves the event atomically to the end of its queue."""
 
 
 class TableBroker(Broker):
@@ -151,12 +155,8 @@ class TableBroker(Broker):
         """Deletes the delayed and ready events with this ``item_prefix`` that no consumer holds."""
 
     @abstractmethod
-    def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
-        """Stores the headers of these ready events, and returns how many of them still existed."""
-
-    @abstractmethod
-    def _append_again(self, queue: str, events: Sequence[Stored]) -> int:
-        """Does what ``_set_headers`` does, and moves each event atomically to the end of its queue."""
+    def _change_headers(self, statement: str, queue: str, events: Sequence[Stored]) -> int:
+        """Runs a statement that stores the headers of these ready events, and returns how many still existed."""
 
     @abstractmethod
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
@@ -182,8 +182,6 @@ class TableBroker(Broker):
             raise PublishUnknown(text, [change.id for change in messages]) from error
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
-        """Publishes a request, and blocks until it is committed. The future ``reply`` gets the reply later. Raises
-        NotPublished or PublishUnknown."""
         from .requests import TableRequests
         from .watch import own
 
@@ -252,8 +250,7 @@ class TableBroker(Broker):
         return [(due, stored) for due, stored in dues if due]
 
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
-        """Passes the queue's events in this state to ``visit``, until it returns true. The ready ones include those
-        that are due or in hand. Reads page by page, and locks nothing."""
+        """Reads page by page, and locks nothing. The ready events include those that are due or in hand."""
         for event in self._browsed(queue, state, in_headers=""):
             if visit(event):
                 break
@@ -426,14 +423,13 @@ class TableBroker(Broker):
             event.headers[NOT_BEFORE] = 0
         ordered = [(number, event) for number, event in events if KEY in event.headers]
         unique = [(number, event) for number, event in events if KEY not in event.headers]
-        appended = self._append_again(queue, unique)
+        appended = self._change_headers(self.statements.append_again, queue, unique)
         self._notify(queue, appended)
-        return appended + self._set_headers(queue, ordered)
+        return appended + self._change_headers(self.statements.set_headers, queue, ordered)
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
-        """Takes the action that ``judge`` returns for each dead letter, page by page, and returns the count of each
-        action. If ``judge`` raises, its page is unchanged and earlier pages stay done. A letter that a concurrent
-        sweep has removed counts as kept."""
+        """If ``judge`` raises, its page is unchanged and earlier pages stay done. A letter that a concurrent sweep
+        has removed counts as kept."""
         return self._sweep(queue, self._dead_pages(queue, REQUEUE_BATCH_SIZE), judge)
 
     def sweep_dead_by_id(
@@ -466,8 +462,7 @@ class TableBroker(Broker):
         return counts
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
-        """Passes the current ready events, delayed events and dead letters to ``receive`` in batches, and deletes
-        each batch afterwards. Delayed events that are due in the same second share a batch."""
+        """Delayed events that are due in the same second share a batch."""
         for ready in self._take_ready(queue):
             receive(ready, 0, dead=False)
         for page in self._delayed_pages(queue):

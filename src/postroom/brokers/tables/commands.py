@@ -77,7 +77,7 @@ class CommandQueue(Sleeper):
         self._since = math.inf
         self._urgent = self._woken = False
 
-    def put(self, command: SessionCommand, urgent: bool) -> None:
+    def put(self, command: SessionCommand, *, urgent: bool = True) -> None:
         """Adds a command, and wakes the thread if necessary. Unless ``urgent``, the command may wait ``BATCH_DELAY``
         for others. Called on the loop."""
         self._commands.append(command)

@@ -52,6 +52,7 @@ class TableSession(HoldingSession):
         self._listener = listener
         self._broker = broker
         self._thread = new_thread(self)
+        self._send = self._thread.commands.put
         self._in_hand: dict[int, Delivery] = {}
         self._counts: defaultdict[str, int] = defaultdict(int)
         self._prefetch: dict[str, int] = {}
@@ -69,13 +70,11 @@ class TableSession(HoldingSession):
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
         self._prefetch[queue] = prefetch
         self._options[queue] = keys, beyond
-        self._thread.commands.put(
-            SessionCommand(lambda turn: turn.subscribe(queue, prefetch, keys, beyond)), urgent=True
-        )
+        self._send(SessionCommand(lambda turn: turn.subscribe(queue, prefetch, keys, beyond)))
 
     def unsubscribe(self, queue: str) -> None:
         if self._prefetch.pop(queue, None) is not None:
-            self._thread.commands.put(SessionCommand(lambda turn: turn.subscribe(queue, 0, None, 0)), urgent=True)
+            self._send(SessionCommand(lambda turn: turn.subscribe(queue, 0, None, 0)))
 
     async def flush(self) -> None:
         is_done = False
@@ -87,9 +86,7 @@ class TableSession(HoldingSession):
         if tags:
             # Once half of a prefetch is free, the thread should claim more events without delay.
             urgent = any(self._counts[queue] * 2 <= self._prefetch.get(queue, 0) for queue in tags)
-            self._thread.commands.put(
-                SessionCommand(lambda turn: turn.acknowledge(tags), self._generation), urgent=urgent
-            )
+            self._send(SessionCommand(lambda turn: turn.acknowledge(tags), self._generation), urgent=urgent)
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         queue, tag = delivery.queue, delivery.tag
@@ -132,15 +129,12 @@ class TableSession(HoldingSession):
         expires = h.moment(headers, h.DEADLINE) or time.time() + REPLY_RETENTION
         caller = h.text(headers, h.REPLY_TO)
         request_id = h.text(headers, h.CORRELATION) or delivery.message.id
-        command = SessionCommand(lambda turn: turn.reply(caller, request_id, expires, reply), durable=False)
-        self._thread.commands.put(command, urgent=True)
+        self._send(SessionCommand(lambda turn: turn.reply(caller, request_id, expires, reply), durable=False))
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         tags = self._let_go(deliveries)
         if tags:
-            self._thread.commands.put(
-                SessionCommand(lambda turn: turn.give_back(tags), self._generation), urgent=True
-            )
+            self._send(SessionCommand(lambda turn: turn.give_back(tags), self._generation))
 
     def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
         queue = delivery.queue
@@ -148,9 +142,7 @@ class TableSession(HoldingSession):
         self._unstored_holds.append((queue, line))
         stored: asyncio.Future[bool | ValueRefused] = self._loop.create_future()
         stored.add_done_callback(lambda _: self._unstored_holds.remove((queue, line)))
-        self._thread.commands.put(
-            SessionCommand(lambda turn: turn.hold(queue, line, seconds), answer=stored), urgent=True
-        )
+        self._send(SessionCommand(lambda turn: turn.hold(queue, line, seconds), answer=stored))
 
     def _held_line(self, delivery: Delivery) -> str:
         keys, _ = self._options.get(delivery.queue, (None, 0))
@@ -221,7 +213,7 @@ class TableSession(HoldingSession):
     def _execute(self, act: Callable[[Turn], object]) -> asyncio.Future[bool | ValueRefused]:
         """Runs ``act`` in the thread. The future gets its result, or False if the deliveries were lost meanwhile."""
         answer: asyncio.Future[bool | ValueRefused] = self._loop.create_future()
-        self._thread.commands.put(SessionCommand(act, self._generation, answer), urgent=True)
+        self._send(SessionCommand(act, self._generation, answer))
         return answer
 
     def _hold(self, deliveries: Sequence[Delivery]) -> None:
