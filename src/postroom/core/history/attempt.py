@@ -140,13 +140,9 @@ def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
                 return attempt
         return witnessed[0] if witnessed else None
     latest = witnessed[0]
-    if latest.final_outcome is Outcome.DROPPED:
+    if latest.final_outcome is Outcome.DROPPED and not latest.ending:
         for attempt in witnessed:
-            if (
-                attempt.final_outcome is Outcome.SUCCEEDED
-                and attempt.published == latest.published
-                and not latest.ending
-            ):
+            if attempt.final_outcome is Outcome.SUCCEEDED and attempt.published == latest.published:
                 return attempt
     return latest
 

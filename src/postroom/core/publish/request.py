@@ -49,7 +49,7 @@ def queue_json_request(
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
     timeout = in_seconds(timeout)
-    target_queue, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
+    name, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     # The broker comes first: a signal handler that publishes during the next import could not import it.
     current().broker_for([message])
     from concurrent.futures import Future
@@ -66,17 +66,17 @@ def queue_json_request(
 
     reply.add_done_callback(settled)
     try:
-        _publish(target_queue.name, message, timeout, reply)
+        _publish(name, message, timeout, reply)
         # Wait at the gate and not on the future, whose lock an asynchronous exception could leave held.
         answered.wait(deadline - time.monotonic())
     finally:
         if not outcome:
             _abandoned.put(reply)
     if not outcome:
-        raise _no_reply(target_queue.name, message, timeout)
+        raise _no_reply(name, message, timeout)
     if isinstance(outcome[0], BaseException):
         raise outcome[0]
-    return decode_reply(target_queue.name, outcome[0])
+    return decode_reply(name, outcome[0])
 
 
 async def aqueue_json_request(
@@ -95,22 +95,22 @@ async def aqueue_json_request(
     from postroom.core.runtime.handler_loop import awaited_here
 
     timeout = in_seconds(timeout)
-    target_queue, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
+    name, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     reply: Future[Reply] = Future()
     outcome: Reply | None = None
     try:
         async with asyncio.timeout(timeout):
             with awaited_here():
-                await asyncio.to_thread(_publish, target_queue.name, message, timeout, reply)
+                await asyncio.to_thread(_publish, name, message, timeout, reply)
             outcome = await asyncio.wrap_future(reply)
     except NoReply:
         raise
     except TimeoutError:
-        raise _no_reply(target_queue.name, message, timeout) from None
+        raise _no_reply(name, message, timeout) from None
     finally:
         if outcome is None:
             _abandoned.put(reply)
-    return decode_reply(target_queue.name, outcome)
+    return decode_reply(name, outcome)
 
 
 def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
@@ -132,18 +132,16 @@ _abandoned: "ServiceThread[Future[Reply]]" = ServiceThread("postroom-given-up", 
 
 def _request(
     queue: Queue[Any] | str, payload: Any, timeout: float, urgent: bool, headers: Mapping[str, Header] | None
-) -> tuple[Queue[Any], Message]:
+) -> tuple[str, Message]:
     route = registry.find_route(queue)
-    target_queue = route.queue
     if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_REQUEST_TIMEOUT:
         raise PostroomError(
-            f"timeout {timeout!r} for a request of queue {target_queue.name!r}: give seconds, "
-            "more than 0, up to a day"
+            f"timeout {timeout!r} for a request of queue {route.name!r}: give seconds, more than 0, up to a day"
         )
     message = message_of(route, route.content(payload), PublishOptions(headers=headers, urgent=urgent))
     message.headers.pop(h.KEY, None)  # a request does not wait for earlier events of its key
     message.headers[h.DEADLINE] = message.published + timeout
-    return target_queue, message
+    return route.name, message
 
 
 def _no_reply(queue: str, message: Message, timeout: float) -> NoReply:

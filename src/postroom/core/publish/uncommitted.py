@@ -12,9 +12,7 @@ def uncommitted(event_id: str) -> UncommittedPublish | None:
     database = current().database
     publish = None if database is None else database.uncommitted(event_id)
     if publish is None and "sqlalchemy" in sys.modules:
-        from postroom.core.outbox.connection import (
-            uncommitted_in_sqlalchemy,  # only programs with an outbox need this
-        )
+        from postroom.core.outbox.connection import uncommitted_in_sqlalchemy  # only an outbox needs this
 
         return uncommitted_in_sqlalchemy(event_id)
     return publish

@@ -215,11 +215,7 @@ class BackgroundRelay:
                     self._dirty = others | {outbox_queue: puts}
                     self._draining[outbox_queue] = time.monotonic()
                     return outbox_queue, puts[1]
-                pause = (
-                    IDLE_TIMEOUT
-                    if outbox_queue is None or backoffs[outbox_queue] > IDLE_TIMEOUT
-                    else backoffs[outbox_queue]
-                )
+                pause = min([IDLE_TIMEOUT, *backoffs.values()])
                 if not self._changed.wait(pause) and pause == IDLE_TIMEOUT:
                     _close(databases)
                     # A queue may have been put since the wait timed out.
