@@ -79,18 +79,18 @@ def test_a_replica_that_lacks_the_last_events_takes_over(queue: str) -> None:
 def test_the_documented_move_by_a_dump_keeps_all_events(site: PostgreSQL, queue: str) -> None:
     """The old server has seen more transactions than the new one, and one event is committed after a later one."""
     with Postgres(epoch=1) as server:
-        server.create("shop")
+        server.create(moved := new_queue())  # Under another name, it would count as a copy.
         old = Site()
-        old.url = server.address("shop")
+        old.url = server.address(moved)
         broker, consumer = old.broker(), old.consumer()
         with psycopg.connect(old.url) as slow:
             slow.execute("INSERT INTO postroom.events (lane, id, body) VALUES (%s, 'late', '{}')", (queue,))
             broker.publish(queue, sent := messages(3), 0, 30)
             consumer.take(queue, 1)
-        server.execute("ALTER DATABASE shop SET default_transaction_read_only = on")
+        server.execute(f'ALTER DATABASE "{moved}" SET default_transaction_read_only = on')
         server.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-            " WHERE datname = 'shop' AND pid <> pg_backend_pid()"
+            f" WHERE datname = '{moved}' AND pid <> pg_backend_pid()"
         )
         consumer.wait_lost()
         eventually(lambda: "read-only transaction" in server.log(), "it has tried")
@@ -99,7 +99,7 @@ def test_the_documented_move_by_a_dump_keeps_all_events(site: PostgreSQL, queue:
         assert any("default_transaction_read_only is on" in finding.what for finding in broker.diagnose())
         assert broker.figures(queue).ready == 4
         assert consumer.rest() == []
-        site.server.restore(moved := new_queue(), server.dump("shop"))
+        site.server.restore(moved, server.dump(moved))
         old.end()
     new = Site()
     new.url = site.server.address(moved)
@@ -114,9 +114,9 @@ def test_the_documented_move_by_a_dump_keeps_all_events(site: PostgreSQL, queue:
 @pytest.mark.parametrize("sequences", ["are set from the rows", "start again"])
 def test_a_move_by_logical_replication_keeps_all_events(site: PostgreSQL, queue: str, sequences: str) -> None:
     with Postgres("wal_level=logical", epoch=1) as server:
-        server.create("shop")
+        server.create(moved := new_queue())  # Under another name, it would count as a copy.
         old = Site()
-        old.url = server.address("shop")
+        old.url = server.address(moved)
         broker, consumer = old.broker(), old.consumer()
         broker.publish(queue, messages(50), 0, 30)
         consumer.ack(consumer.take(queue, 50))
@@ -124,8 +124,8 @@ def test_a_move_by_logical_replication_keeps_all_events(site: PostgreSQL, queue:
         broker.publish(waiting := new_queue(), kept := messages(2), 0, 30)
         broker.publish(waiting, messages(1), 3600, 30)
         old.end()
-        site.server.restore(moved := new_queue(), run_program("pg_dump", "--schema-only", old.url).encode())
-        server.execute("CREATE PUBLICATION everything FOR ALL TABLES", "shop")
+        site.server.restore(moved, run_program("pg_dump", "--schema-only", old.url).encode())
+        server.execute("CREATE PUBLICATION everything FOR ALL TABLES", moved)
         site.server.execute(f"CREATE SUBSCRIPTION moving CONNECTION '{old.url}' PUBLICATION everything", moved)
         copied = "SELECT bool_and(srsubstate IN ('s', 'r')) FROM pg_subscription_rel"
         eventually(lambda: site.server.value(copied, moved), site.server.log)
