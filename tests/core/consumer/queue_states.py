@@ -20,4 +20,17 @@ def local_gate(queue):
 
 def isolation(queue):
     """Returns an ``Isolation`` without a settlement, which therefore cannot divert a suspect."""
-    return Isolation(queue, None, None)
+    return Isolation(queue, SimpleNamespace(tasks=None), None)
+
+
+class NoHooks:
+    """The ``Hooks`` of an application that has none."""
+
+    def stores_endings(self, queue, headers):
+        return False
+
+    async def record(self, event, headers):
+        return ""
+
+    async def notify(self, event, headers):
+        pass

@@ -16,7 +16,7 @@ from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
-from tests.core.consumer.queue_states import queue_state
+from tests.core.consumer.queue_states import NoHooks, queue_state
 
 DECLARATION = QueueDeclaration(
     name="q", kind=HandlerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000, timeout=None
@@ -53,7 +53,7 @@ def settling(act: Callable[[InFlightEvents, Settlement, Session], None]) -> None
         session: Any = Session()
         in_flight = InFlightEvents()
         queues = {"q": queue_state(DECLARATION)}
-        act(in_flight, Settlement(session, in_flight, queues, ConsumerLog()), session)
+        act(in_flight, Settlement(session, in_flight, queues, ConsumerLog(), NoHooks()), session)
 
     asyncio.run(run())
 
@@ -133,9 +133,9 @@ def test_an_event_that_was_buried_is_not_buried_again() -> None:
     async def run() -> None:
         session: Any = Session()
         in_flight = InFlightEvents()
-        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog())
+        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog(), NoHooks())
         settlement.bury_oversized(running(in_flight), 1)
-        await settlement.finish(10)
+        await settlement.tasks.wait(10)
         in_flight.take_back()
         event = in_flight.register(delivery(2, returns=1))
         assert (event.state, event.verdict) == (InFlightState.SETTLED, AckVerdict())
@@ -163,11 +163,11 @@ def test_a_retry_that_cannot_be_stored_affects_no_other_event(
         asyncio.get_running_loop().set_exception_handler(lambda _, context: mistakes.append(context))
         session: Any = Broken()
         in_flight = InFlightEvents()
-        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog())
+        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog(), NoHooks())
         event = running(in_flight)
         event.delivery.message.headers["strange"] = "x"
         settlement.bury_oversized(event, 1)
-        await settlement.finish(10)
+        await settlement.tasks.wait(10)
         await asyncio.sleep(0)
         assert mistakes == []
         assert ["strange" in headers for headers in tried] == [True, False]

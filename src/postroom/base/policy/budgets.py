@@ -16,6 +16,7 @@ LAG_DECREASE: Final = 0.75
 LAG_RECOVERY: Final = 1.1
 """The factors by which the limits for plain jobs change while the worker lags, and while it does not."""
 ROUNDING_TOLERANCE: Final = 1e-6
+"""This is added before a quotient is rounded down, so that a floating-point error does not cost a slot."""
 
 
 class SlotPurpose(IntEnum):

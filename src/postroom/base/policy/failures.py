@@ -271,9 +271,9 @@ class FailureTracker:
         ]
         recent = self._summarize_attempts(now)
         return FailureReport(
-            consumed=_seconds_since(self._succeeded_at, now),
+            consumed=seconds_since(self._succeeded_at, now),
             latest=failures,
-            newer=_seconds_since(self._needed_newer_code_at, now),
+            newer=seconds_since(self._needed_newer_code_at, now),
             recent=recent,
             expiries=self._current_expiries(now),
             origin=self._origin,
@@ -509,7 +509,7 @@ def _is_over(fault_age: float, success_age: float) -> bool:
     return fault_age > RECOVERED_AFTER and success_age < fault_age
 
 
-def _seconds_since(moment: float | None, now: float) -> float | None:
+def seconds_since(moment: float | None, now: float) -> float | None:
     if moment is None:
         return None
     return now - moment

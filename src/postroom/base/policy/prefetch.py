@@ -47,9 +47,7 @@ def ahead_count(mean: float | None, slots: int = 1, seconds: float = AHEAD_SECON
 def follower_count(mean: float | None) -> int:
     """Returns how many events of a key a consumer gets behind one that may start: about a quarter of a second of
     work. So the wait for the broker between two such runs hardly counts."""
-    if mean is None or mean > MAX_MEAN_AHEAD:
-        return 0
-    return min(MAX_AHEAD, int(FOLLOWER_SECONDS / max(mean, MIN_RUN_TIME)))
+    return ahead_count(mean, seconds=FOLLOWER_SECONDS)
 
 
 def recorded_ahead_count(mean: float | None, slots: int, note_seconds: float) -> int:

@@ -270,9 +270,7 @@ def _wait_for_newer_code(message: Message, error: str, options: RetryOptions, mo
     if waited_seconds >= NEWER_CODE_TIMEOUT:
         return make_burial(headers, f"no worker with newer code came within a day: {error}", "", moment)
     headers[h.NEWER_SINCE] = waiting_since
-    if options.in_place and not options.in_lines:
-        headers = _keep_generation(message, headers)
-    return RescheduleVerdict(headers, newer_code_delay(waited_seconds, moment.chance))
+    return _retry(message, headers, newer_code_delay(waited_seconds, moment.chance), options)
 
 
 def _retry(message: Message, headers: Headers, delay: float, options: RetryOptions) -> Verdict:

@@ -1,15 +1,12 @@
 """Creates and connects the parts that every consumer has, with or without executors."""
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Mapping
-from typing import Any
-
-from msgspec import Struct
+import socket
+from collections.abc import Callable, Collection
 
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.verdict import Moment
 from postroom.brokers.base import Broker
-from postroom.brokers.session import Session
 
 from .cycle.cycle import Cycle
 from .cycle.holds import Holds
@@ -31,132 +28,107 @@ from .state.in_flight import InFlightEvents
 from .until_empty import DrainMonitor
 
 
-class ConsumerParts(Struct, frozen=True, kw_only=True):
-    """The connected parts of a consumer, as ``assemble`` returns them.
-
-    The caller takes the parts that it needs, and neither keeps this record nor passes it on. In that way, each class
-    names its collaborators in its signature.
-    """
-
-    session: Session
-    queues: Mapping[str, QueueState]
-    active: ActiveQueues[QueueState]
-    in_flight: InFlightEvents
-    cycle: Cycle
-    settlement: Settlement
-    holds: Holds
-    subscriptions: Subscriptions
-    served_queues: ServedQueues
-    schedules: SchedulePublishers
-    until_empty: DrainMonitor
-    disconnect: Callable[[], Coroutine[Any, Any, None]]
-
-
-def assemble(
-    broker: Broker,
-    loop: asyncio.AbstractEventLoop,
-    name: str,
-    log: ConsumerLog,
-    hooks: Hooks,
-    *,
-    connection_name: str = "",
-    executors: Executors | None = None,
-    report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
-    moment: Callable[[], Moment] = current_moment,
-) -> ConsumerParts:
-    """Creates and connects the parts of the consumer ``name``. Its session is not open yet.
+class ConsumerParts:
+    """The connected parts of the consumer ``name``. Its session is not open yet.
 
     ``executors`` is None if handlers run in this process. ``report`` answers requests for the status of queues.
     ``hooks`` are called when an event is buried, and ``moment`` supplies the time and the random number of a verdict.
+
+    The caller takes the parts that it needs, and neither keeps this object nor passes it on. In that way, each class
+    names its collaborators in its signature.
     """
-    queues: dict[str, QueueState] = {}
-    active = ActiveQueues[QueueState]()
-    in_flight = InFlightEvents()
-    listener = SessionListener(PauseLog(broker, loop))
-    session = broker.session(loop, listener, connection_name or name)
-    settlement = Settlement(session, in_flight, queues, log, hooks, moment)
 
-    # The holds and the subscriptions call each other, so these functions look the subscriptions up later.
-    holds = Holds(
-        session,
-        settlement,
-        executors,
-        unsubscribe=lambda queue: subscriptions.stop_taking(queue),
-        subscribe=lambda queue: subscriptions.update_prefetch(queue),
-    )
-    subscriptions: Subscriptions = Subscriptions(
-        session=session, active=active, settlement=settlement, holds=holds, executors=executors
-    )
-    missed_ticks = MissedTicks(queues, settlement, executors.load if executors else lambda _: 0)
-    cycle = Cycle(queues, active, in_flight, settlement, missed_ticks, holds)
-    recoveries = Recoveries(
-        broker,
-        session,
-        settlement,
-        in_flight,
-        queues,
-        update_prefetch=subscriptions.update_prefetch,
-        is_connected=lambda: listener.is_connected,
-    )
-    served_queues = ServedQueues(
-        broker=broker,
-        session=session,
-        queues=queues,
-        active=active,
-        in_flight=in_flight,
-        cycle=cycle,
-        subscriptions=subscriptions,
-        recoveries=recoveries,
-    )
-    responder = QuestionResponder(
-        name=name,
-        queues=queues,
-        in_flight=in_flight,
-        settlement=settlement,
-        executors=executors,
-        log=log,
-        report=report,
-    )
-    listener.attach(
-        session=session,
-        queues=queues,
-        in_flight=in_flight,
-        cycle=cycle,
-        settlement=settlement,
-        holds=holds,
-        subscriptions=subscriptions,
-        recoveries=recoveries,
-        answers=responder,
-    )
+    def __init__(
+        self,
+        broker: Broker,
+        loop: asyncio.AbstractEventLoop,
+        name: str,
+        log: ConsumerLog,
+        hooks: Hooks,
+        *,
+        connection_name: str = "",
+        executors: Executors | None = None,
+        report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
+        moment: Callable[[], Moment] = current_moment,
+    ) -> None:
+        self.name = f"{name} on {socket.gethostname()}"
+        self.queues: dict[str, QueueState] = {}
+        self.active = ActiveQueues[QueueState]()
+        self.in_flight = InFlightEvents()
+        listener = SessionListener(PauseLog(broker, loop))
+        self.session = broker.session(loop, listener, connection_name or name)
+        self.settlement = Settlement(self.session, self.in_flight, self.queues, log, hooks, moment)
 
-    schedules = SchedulePublishers(broker, missed_ticks.is_blocked)
-    until_empty = DrainMonitor(
-        broker=broker,
-        session=session,
-        queues=queues,
-        in_flight=in_flight,
-        cycle=cycle,
-        settlement=settlement,
-        holds=holds,
-        schedules=schedules,
-        is_connected=lambda: listener.is_connected,
-    )
+        # The holds and the subscriptions call each other, so these functions look the subscriptions up later.
+        self.holds = Holds(
+            self.session,
+            self.settlement,
+            executors,
+            unsubscribe=lambda queue: self.subscriptions.stop_taking(queue),
+            subscribe=lambda queue: self.subscriptions.update_prefetch(queue),
+        )
+        self.subscriptions: Subscriptions = Subscriptions(
+            session=self.session,
+            active=self.active,
+            settlement=self.settlement,
+            holds=self.holds,
+            executors=executors,
+        )
+        missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
+        self.cycle = Cycle(self.queues, self.active, self.in_flight, self.settlement, missed_ticks, self.holds)
+        self._recoveries = Recoveries(
+            broker,
+            self.session,
+            self.settlement,
+            self.in_flight,
+            self.queues,
+            update_prefetch=self.subscriptions.update_prefetch,
+            is_connected=lambda: listener.is_connected,
+        )
+        self.served_queues = ServedQueues(
+            broker=broker,
+            session=self.session,
+            queues=self.queues,
+            active=self.active,
+            in_flight=self.in_flight,
+            cycle=self.cycle,
+            subscriptions=self.subscriptions,
+            recoveries=self._recoveries,
+        )
+        responder = QuestionResponder(
+            name=self.name,
+            queues=self.queues,
+            in_flight=self.in_flight,
+            settlement=self.settlement,
+            executors=executors,
+            log=log,
+            report=report,
+        )
+        listener.attach(
+            session=self.session,
+            queues=self.queues,
+            in_flight=self.in_flight,
+            cycle=self.cycle,
+            settlement=self.settlement,
+            holds=self.holds,
+            subscriptions=self.subscriptions,
+            recoveries=self._recoveries,
+            answers=responder,
+        )
 
-    async def disconnect() -> None:
-        await recoveries.close()  # This reports the outcomes that the consumer could not settle.
-        await session.close()
+        self.schedules = SchedulePublishers(broker, missed_ticks.is_blocked)
+        self.until_empty = DrainMonitor(
+            broker=broker,
+            session=self.session,
+            queues=self.queues,
+            in_flight=self.in_flight,
+            cycle=self.cycle,
+            settlement=self.settlement,
+            holds=self.holds,
+            schedules=self.schedules,
+            is_connected=lambda: listener.is_connected,
+        )
 
-    return ConsumerParts(
-        session=session,
-        queues=queues,
-        active=active,
-        in_flight=in_flight,
-        cycle=cycle,
-        settlement=settlement,
-        holds=holds,
-        subscriptions=subscriptions,
-        served_queues=served_queues,
-        schedules=schedules,
-        until_empty=until_empty,
-        disconnect=disconnect,
-    )
+    async def disconnect(self) -> None:
+        await self._recoveries.close()  # This reports the outcomes that the consumer could not settle.
+        await self.session.close()

@@ -29,7 +29,7 @@ from postroom.core.runtime.runtime import new_broker
 from postroom.errors import SettingsError
 
 from .ask_broker_url import BrokerURL
-from .assembly import assemble
+from .assembly import ConsumerParts
 from .cycle.burial_hooks import BurialHooks
 from .first_import import guess_source_folders, start_first_executor
 from .pool.executor_pool import ExecutorPool
@@ -150,6 +150,7 @@ async def consume(options: ConsumerOptions, watch_alerts: AlertWatcher) -> int:
     health = HealthPages()
     endpoint = None
     sources = SourceWatcher()
+    background = BackgroundTasks()
     try:
         if options.reload:
             sources.add(guess_source_folders(options.app))
@@ -169,8 +170,9 @@ async def consume(options: ConsumerOptions, watch_alerts: AlertWatcher) -> int:
             return stop.exit_status
         first_executor, declared = import_task.result()
         consumer = Consumer(options, executors, stop, reload_request, sources, first_executor, declared)
-        return await consumer.run(systemd, health, watch_alerts, reload_on_sighup=not is_foreground)
+        return await consumer.run(systemd, health, background, watch_alerts, reload_on_sighup=not is_foreground)
     finally:
+        background.cancel()
         sources.close()
         executors.close()
         if endpoint is not None:
@@ -217,7 +219,7 @@ class Consumer:
         loop = asyncio.get_running_loop()
         self._log = ConsumerLog(prints=options.each, as_json=options.log.as_json, forward=self._forward_failure)
         self._hooks = BurialHooks(executors, declared)
-        parts = assemble(
+        parts = ConsumerParts(
             self._broker,
             loop,
             consumer_name,
@@ -266,7 +268,7 @@ class Consumer:
             executors=executors,
             watchdog=self._watchdog,
             reload_state=self._pools.reload_state,
-            name=consumer_name,
+            name=parts.name,
             project=declared.project,
         )
         self._shutdown = Shutdown(
@@ -294,27 +296,24 @@ class Consumer:
         return self._reports(sorted(active_names.union(self._log.metrics.counts)))
 
     async def run(
-        self, systemd: SystemdNotifier, health: HealthPages, watch_alerts: AlertWatcher, *, reload_on_sighup: bool
+        self,
+        systemd: SystemdNotifier,
+        health: HealthPages,
+        background: BackgroundTasks,
+        watch_alerts: AlertWatcher,
+        *,
+        reload_on_sighup: bool,
     ) -> int:
         """Consumes until shutdown and returns the exit status. With ``reload_on_sighup``, SIGHUP reloads the code."""
-        background = BackgroundTasks()
         if self._declared.alerts is not None:  # before connecting, because the broker may be what is wrong
             background.start(watch_alerts(self._broker, self._declared.alerts))
-        try:
-            return await self._run(systemd, health, background, reload_on_sighup=reload_on_sighup)
-        finally:
-            background.cancel()
-
-    async def _run(
-        self, systemd: SystemdNotifier, health: HealthPages, background: BackgroundTasks, *, reload_on_sighup: bool
-    ) -> int:
         loop = asyncio.get_running_loop()
         connect_task = loop.create_task(self._connect())
         if not await self._stop.wait_unless_stopped(connect_task):
             connect_task.cancel()
             return self._stop.exit_status
         connect_task.result()
-        self._keep_history(self._initial_queues)
+        self._log.keep_history(self._broker, self._declared, self._initial_queues)
         self._pools.start(self._first_executor, self._declared, self._initial_queues)
         if reload_on_sighup:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
@@ -402,9 +401,9 @@ class Consumer:
         check_broker_time_limit(queues, self._options.kill_after, self._session.in_hand_limit)
         self._log_jobs_beyond_grace(queues)
         self._schedules.serve(queues)
-        self._keep_history(queues)
+        self._log.keep_history(self._broker, self._declared, queues)
         self._hooks.reload(self._declared)
-        self._status.release = self._declared.release
+        self._status.adopt_release(self._declared.release)
 
     def _log_jobs_beyond_grace(self, queues: list[QueueDeclaration]) -> None:
         """Logs the jobs that a shutdown may interrupt, unless they are the same as before a reload."""
@@ -417,7 +416,3 @@ class Consumer:
         if jobs and jobs != self._jobs_beyond_grace:
             log.info(BEYOND_GRACE_MESSAGE, jobs, grace)
         self._jobs_beyond_grace = jobs
-
-    def _keep_history(self, queues: list[QueueDeclaration]) -> None:
-        self._log.keep_history(self._broker, self._declared, queues)
-        self._status.release = self._declared.release

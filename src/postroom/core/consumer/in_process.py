@@ -17,11 +17,10 @@ from postroom.base.policy.startup import PoolFlags
 from postroom.base.system.child_processes import handle_signal
 from postroom.base.system.endpoint import serve
 from postroom.base.system.threads import in_background
-from postroom.brokers.base import Broker
 from postroom.core.executor.callers_loop import CallersLoop
 from postroom.core.executor.executor import announce_and_log, around_serving, load, start_up
 from postroom.core.executor.housekeeping import Housekeeping
-from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, QueueDeclaration, Start
+from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, Start
 from postroom.core.relay.until_empty import drain_outboxes
 from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import new_broker
@@ -77,7 +76,8 @@ def run(
     health_pages = HealthPages()
     if health is not None:
         wait(serve(health, health_pages.pages()))
-    wait(_connect(consumer, declarations, broker, with_timeout=until_empty))
+    connecting = consumer.open(declarations)
+    wait(connect_with_timeout(connecting, broker) if until_empty else connecting)
     housekeeping = _start_housekeeping(loop)
     schedules = consumer.schedules
     metrics = MetricsWriter(broker, log.metrics)
@@ -108,15 +108,6 @@ def run(
     return 1 if problem else 0
 
 
-async def _connect(
-    consumer: InlineConsumer, queues: list[QueueDeclaration], broker: Broker, *, with_timeout: bool
-) -> None:
-    if with_timeout:
-        await connect_with_timeout(consumer.open(queues), broker)
-    else:
-        await consumer.open(queues)
-
-
 def _start_housekeeping(loop: asyncio.AbstractEventLoop) -> Housekeeping:
     housekeeping = Housekeeping()
 
@@ -129,7 +120,7 @@ def _start_housekeeping(loop: asyncio.AbstractEventLoop) -> Housekeeping:
         else:
             housekeeping.forward(request.relay)
 
-    timer = HousekeepingTimer(loop, serve_request)
+    timer = HousekeepingTimer(serve_request)
     loop.call_soon_threadsafe(timer.start)
     return housekeeping
 

@@ -28,7 +28,7 @@ from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Interest
 
-from .assembly import assemble
+from .assembly import ConsumerParts
 from .cycle.settlement import current_moment
 from .planning.planner import plan_inline
 from .queue_state import QueueState
@@ -65,7 +65,7 @@ class InlineConsumer:
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.reports: dict[str, OutcomeReport] = {}
-        parts = assemble(broker, loop, "in-process", log, self, moment=moment)
+        parts = ConsumerParts(broker, loop, "in-process", log, self, moment=moment)
         self.schedules = parts.schedules
         self.until_empty = parts.until_empty
         self.settlement = parts.settlement
@@ -131,7 +131,7 @@ class InlineConsumer:
         plan = plan_inline([queue.declaration for queue in new_queues])
         PoolSize(plan).serve(new_queues, [])
         for queue in new_queues:
-            queue.attach(self)
+            queue.pool = self
             self._subscriptions.subscribe(queue, 1)
 
     def feed(self) -> None:
@@ -142,9 +142,6 @@ class InlineConsumer:
 
     def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
         return []
-
-    def room_beside_suspects(self, queue: QueueState, max_events: int) -> int:
-        return max_events
 
     async def _next_callback(self) -> Callback | None:
         """Settles finished events, then waits for and returns the next function to call on the handlers' thread: a
@@ -201,7 +198,7 @@ class InlineConsumer:
     async def _finish(self) -> None:
         for queue in self._queues.values():
             self._subscriptions.unsubscribe(queue)
-        await self.settlement.finish(FINISH_TIMEOUT)
+        await self.settlement.tasks.wait(FINISH_TIMEOUT)  # The broker redelivers what stays unsettled.
         self._wakeup.set()
 
     def stores_endings(self, queue: str, headers: Headers) -> bool:

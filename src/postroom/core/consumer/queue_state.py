@@ -50,9 +50,6 @@ class ServingPool(Protocol):
     def running_suspects(self, queue: "QueueState") -> list[InFlightEvent]:
         """Returns the queue's events that run in isolation."""
 
-    def room_beside_suspects(self, queue: "QueueState", max_events: int) -> int:
-        """Returns how many of ``max_events`` events of the queue may start in the slots that suspects leave."""
-
 
 class QueueState:
     """What one consumer knows about one queue, including the events that wait for an executor.
@@ -87,10 +84,6 @@ class QueueState:
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
         self.gate = create_gate(self)
         self.recovery = create_recovery(self)
-
-    def attach(self, pool: ServingPool) -> None:
-        """Makes ``pool`` run the queue's events from now on."""
-        self.pool = pool
 
     def feed(self) -> None:
         """Starts the waiting events for which the queue's pool has room."""
@@ -183,12 +176,6 @@ class QueueState:
             return []
         events = self.waiting.take_beyond(max_events)
         return self.gate.withdraw(events, set(events).__contains__)
-
-    def room_beside_suspects(self, max_events: int) -> int:
-        """Returns how many of ``max_events`` waiting events may start in the slots that suspects leave."""
-        if self.pool is None:
-            return max_events
-        return self.pool.room_beside_suspects(self, max_events)
 
     # Prefetch
 

@@ -5,7 +5,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
-from postroom.base.policy.report import ConsumerReport
+from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.core.executor.protocol import Failed, Work
 
 from .processes.executor_process import ExecutorProcess
@@ -16,15 +16,14 @@ NotSent = Callable[[ExecutorProcess, Work], None]
 
 
 class Recovery(ABC):
-    """Decides what becomes of an event whose executor or consumer may have died while it ran.
-
-    The methods that are not abstract suit a recovery which records nothing and holds no events.
-    """
+    """Decides what becomes of an event whose executor or consumer may have died while it ran."""
 
     isolates_suspects: bool
     """Whether the events that were running in a dead executor go to the quarantine."""
 
-    def __init__(self) -> None:
+    def __init__(self, tasks: BackgroundTasks) -> None:
+        self._tasks = tasks
+        self._unsent_count = 0  # how many messages to executors wait until their starts are recorded
         self.undecided: dict[InFlightEvent, float] = {}
         """The events that may still run in another consumer, with the monotonic time of their last sign of life."""
 
@@ -43,9 +42,9 @@ class Recovery(ABC):
     def examine(self, events: list[InFlightEvent]) -> None:
         """Takes over these events, which may have started in another consumer."""
 
-    @abstractmethod
     def divert(self, event: InFlightEvent) -> bool:
         """Takes over an event that is being admitted, if it may have caused a crash. Returns whether it did."""
+        return False
 
     def start_delay(self, event: InFlightEvent) -> float:
         """Returns the seconds by which an admitted event must be postponed, or 0, which counts as its start."""
@@ -58,12 +57,26 @@ class Recovery(ABC):
         """Returns how many events may wait in an executor that runs ``slots`` of them at a time."""
 
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
-        """Sends the ``work`` for these events to the executor, once their starts are recorded."""
-        executor.buffer(work)
+        """Records the starts of these events in the background, and then sends their ``work`` to the executor. Calls
+        ``not_sent`` instead if they may not start, or if the executor is stopping by then."""
+        self._unsent_count += 1
+        self._tasks.start(self._send(executor, events, work, not_sent))
 
+    async def _send(
+        self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent
+    ) -> None:
+        may_start = executor.status is None and await self.record_starts(events)
+        self._unsent_count -= 1
+        if executor.status is not None:  # The executor has died, and its events have been taken back.
+            return
+        if may_start and not executor.stopping:
+            executor.send(work)
+        else:
+            not_sent(executor, work)
+
+    @abstractmethod
     async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
         """Records that these events start, and returns whether they may. ``send`` does this itself."""
-        return True
 
     # Endings
 
@@ -78,7 +91,3 @@ class Recovery(ABC):
         for event in events:
             del self.undecided[event]
         return events
-
-    def add_to(self, report: ConsumerReport) -> ConsumerReport:
-        """Returns the queue's report with the figures of this recovery."""
-        return report

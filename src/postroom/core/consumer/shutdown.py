@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
+from msgspec import Struct
+
 from postroom.brokers.base import Broker
 
 from .cycle.settlement import Settlement
@@ -71,68 +73,53 @@ class GracePeriod:
         return self._is_extensible and any(queue.policy.delays_shutdown for queue in queues)
 
 
-class Shutdown:
+class Shutdown(Struct, frozen=True, kw_only=True):
     """Stops the parts of a consumer that has executors."""
 
-    def __init__(
-        self,
-        *,
-        broker: Broker,
-        queues: Mapping[str, QueueState],
-        subscriptions: Subscriptions,
-        settlement: Settlement,
-        schedules: SchedulePublishers,
-        pools: Placement,
-        executors: Executors,
-        grace_period: GracePeriod,
-        metrics: MetricsWriter,
-        log: ConsumerLog,
-        disconnect: Callable[[], Coroutine[Any, Any, None]],
-    ) -> None:
-        self._broker = broker
-        self._queues = queues
-        self._subscriptions = subscriptions
-        self._settlement = settlement
-        self._schedules = schedules
-        self._pools = pools
-        self._executors = executors
-        self._grace_period = grace_period
-        self._metrics = metrics
-        self._log = log
-        self._disconnect = disconnect
+    broker: Broker
+    queues: Mapping[str, QueueState]
+    subscriptions: Subscriptions
+    settlement: Settlement
+    schedules: SchedulePublishers
+    pools: Placement
+    executors: Executors
+    grace_period: GracePeriod
+    metrics: MetricsWriter
+    log: ConsumerLog
+    disconnect: Callable[[], Coroutine[Any, Any, None]]
 
     async def run(self, release: str) -> None:
         """Shuts the consumer down: returns unstarted events to the broker, interrupts those that outlast the grace
         period, and kills what is left. Then finishes settling, writes metrics and history, and disconnects.
         ``release`` is recorded with the events that are cut off."""
         self._log_start()
-        self._pools.stop()
-        self._executors.is_shutting_down = True
-        schedules_task = asyncio.ensure_future(self._schedules.stop())
-        for queue in self._queues.values():
-            self._subscriptions.unsubscribe(queue)
-        for executor in self._executors.all:
+        self.pools.stop()
+        self.executors.is_shutting_down = True
+        schedules_task = asyncio.ensure_future(self.schedules.stop())
+        for queue in self.queues.values():
+            self.subscriptions.unsubscribe(queue)
+        for executor in self.executors.all:
             if executor.ready:
                 executor.end(shutdown=True)
             else:
                 executor.kill()
-        await self._grace_period.wait()
+        await self.grace_period.wait()
         unfinished_names = self._describe_running_events()
-        cut_off_events = cut_offs.find_running_events(self._executors)
-        recording_task = asyncio.ensure_future(cut_offs.record(self._broker, cut_off_events, release))
+        cut_off_events = cut_offs.find_running_events(self.executors)
+        recording_task = asyncio.ensure_future(cut_offs.record(self.broker, cut_off_events, release))
         await self._interrupt()
-        for executor in self._executors.all:
+        for executor in self.executors.all:
             executor.kill()
-        while self._executors.all:
+        while self.executors.all:
             await asyncio.sleep(KILL_POLL_INTERVAL)
-        for queue in self._queues.values():  # the events of executors that were killed
-            self._settlement.give_back(queue.withdraw())
+        for queue in self.queues.values():  # the events of executors that were killed
+            self.settlement.give_back(queue.withdraw())
         await schedules_task
         # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
-        await self._settlement.finish_before_exit(max(MIN_SETTLEMENT_TIME, self._grace_period.seconds_left))
-        await asyncio.gather(self._metrics.finish(), self._log.finish())
+        await self.settlement.finish_before_exit(max(MIN_SETTLEMENT_TIME, self.grace_period.seconds_left))
+        await asyncio.gather(self.metrics.finish(), self.log.finish())
         await recording_task
-        await self._disconnect()
+        await self.disconnect()
         if unfinished_names:
             log.warning(
                 "stopped. These jobs had not finished, and are back in the queue: %s",
@@ -146,12 +133,12 @@ class Shutdown:
         summary = "nothing is running"
         if job_count:
             jobs_have = "job has" if job_count == 1 else "jobs have"
-            summary = f"{job_count} running {jobs_have} {self._grace_period.describe()} to finish"
+            summary = f"{job_count} running {jobs_have} {self.grace_period.describe()} to finish"
         log.info("stopping: %s", summary)
 
     async def _interrupt(self) -> None:
         """Interrupts the running events, and waits up to ``CLEANUP_TIMEOUT`` for their executors to exit."""
-        busy_executors = [executor for executor in self._executors.all if executor.ready and executor.workload.events]
+        busy_executors = [executor for executor in self.executors.all if executor.ready and executor.workload.events]
         for executor in busy_executors:
             for event, seconds in executor.workload.cut_off().items():
                 event.cut_off_after = seconds
@@ -174,7 +161,7 @@ class Shutdown:
     def _describe_running_events(self) -> list[str]:
         """Returns the queue and id of each running event, for the log. An overdue one has failed already."""
         descriptions = []
-        for executor in self._executors.all:
+        for executor in self.executors.all:
             for events in executor.workload.running():
                 if executor.workload.overdue.isdisjoint(events):
                     descriptions += [describe_event(event.delivery) for event in events]

@@ -75,7 +75,7 @@ async def report_slow_import(app: str) -> None:
         log.info("not finished yet: %s is being imported", app)
 
 
-class DrainMonitor:
+class DrainMonitor(Struct, frozen=True, kw_only=True):
     """Waits until a consumer has emptied its queues.
 
     It checks the places of an event in the order in which the event passes them: the handler that publishes it, the
@@ -83,41 +83,28 @@ class DrainMonitor:
     arrived.
     """
 
-    def __init__(
-        self,
-        *,
-        broker: Broker,
-        session: Session,
-        queues: Mapping[str, QueueState],
-        in_flight: InFlightEvents,
-        cycle: Cycle,
-        settlement: Settlement,
-        holds: Holds,
-        schedules: SchedulePublishers,
-        is_connected: Callable[[], bool],
-    ) -> None:
-        self._broker = broker
-        self._session = session
-        self._queues = queues
-        self._in_flight = in_flight
-        self._cycle = cycle
-        self._settlement = settlement
-        self._holds = holds
-        self._schedules = schedules
-        self._is_connected = is_connected
+    broker: Broker
+    session: Session
+    queues: Mapping[str, QueueState]
+    in_flight: InFlightEvents
+    cycle: Cycle
+    settlement: Settlement
+    holds: Holds
+    schedules: SchedulePublishers
+    is_connected: Callable[[], bool]
 
     async def wait(self, drain_outboxes: DrainOutboxes) -> str:
         """Waits until nothing is ready or running, and returns an empty string. Returns the reason instead if the
         queues cannot be emptied, or if nothing has moved for ``PATIENCE`` seconds."""
         progressed_at = logged_at = time.monotonic()
         previous_state: DrainFinished | DrainPending | None = None
-        previous_turns = self._cycle.turns
+        previous_turns = self.cycle.turns
         previous_count = math.inf
         while True:
             state = await self._check(drain_outboxes)
             now = time.monotonic()
-            has_arrivals = self._cycle.turns != previous_turns
-            previous_turns = self._cycle.turns
+            has_arrivals = self.cycle.turns != previous_turns
+            previous_turns = self.cycle.turns
             if isinstance(state, DrainFinished):
                 if state == previous_state and not has_arrivals:
                     if state.problems:
@@ -139,9 +126,9 @@ class DrainMonitor:
 
     async def _check(self, drain_outboxes: DrainOutboxes) -> DrainFinished | DrainPending:
         # Later ticks are left to the next run. Otherwise a handler that is slower than its schedule would never end.
-        late_schedules = self._schedules.catching_up()
+        late_schedules = self.schedules.catching_up()
         if not late_schedules:
-            await self._schedules.stop()
+            await self.schedules.stop()
         local_work = self._check_consumer()
         if local_work is not None:
             return local_work
@@ -149,15 +136,15 @@ class DrainMonitor:
             return DrainPending(
                 f"the schedules of {abbreviate_names(late_schedules)} have not enqueued the jobs that are due"
             )
-        names = list(self._queues)
+        names = list(self.queues)
         awaited_service = "the outbox"
         try:
             async with asyncio.timeout(PATIENCE):
-                if any(queue.subscription.executors for queue in self._queues.values()):
+                if any(queue.subscription.executors for queue in self.queues.values()):
                     problem = await drain_outboxes(names)
                     if problem:
                         return DrainPending(f"the outbox cannot be emptied: {problem}")
-                awaited_service = self._broker.url
+                awaited_service = self.broker.url
                 broker_state = await self._check_broker(names)
         except TimeoutError:
             return DrainPending(f"{awaited_service} does not answer")
@@ -168,12 +155,12 @@ class DrainMonitor:
     def _check_consumer(self) -> DrainPending | None:
         """Returns the work that this consumer has yet to do, or None. An ordered event that awaits its retry does not
         count, and nor do the events behind it."""
-        queues = self._queues.values()
-        running_names = {event.delivery.queue for event in self._in_flight.running()}
+        queues = self.queues.values()
+        running_names = {event.delivery.queue for event in self.in_flight.running()}
         if running_names:
             return DrainPending(f"jobs of {abbreviate_names(sorted(running_names))} are running", is_own_work=True)
-        if not self._is_connected():
-            return DrainPending(f"{self._broker.url} is unreachable")
+        if not self.is_connected():
+            return DrainPending(f"{self.broker.url} is unreachable")
         starting_names = [
             queue.name for queue in queues if not queue.subscription.executors and not queue.cannot_start
         ]
@@ -189,14 +176,14 @@ class DrainMonitor:
             return DrainPending(
                 f"jobs of {abbreviate_names(undecided_names)} may still run in another worker", is_own_work=True
             )
-        if time.monotonic() < self._settlement.postponed_until + RETURN_MARGIN:
+        if time.monotonic() < self.settlement.postponed_until + RETURN_MARGIN:
             can_start = not any(queue.cannot_start and queue.subscription.executors for queue in queues)
             return DrainPending(
                 "jobs are postponed for a limit, or until they can run in isolation", is_own_work=can_start
             )
-        if self._session.has_undelivered:
+        if self.session.has_undelivered:
             return DrainPending("jobs are being moved within the broker")
-        if tasks := self._settlement.tasks.running:
+        if tasks := self.settlement.tasks.running:
             return DrainPending("retries or dead letters are being stored", event_count=len(tasks))
         return None
 
@@ -204,13 +191,13 @@ class DrainMonitor:
         """Returns ``DrainPending`` if these queues have ready events that could run here. Otherwise returns
         ``DrainFinished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
         BrokerError."""
-        queues = self._queues
+        queues = self.queues
         problems = [
             f"the handler of {name} cannot start" for name in names if not queues[name].subscription.executors
         ]
         names = [name for name in names if queues[name].subscription.executors]
         # A daemon thread, so that a broker which hangs cannot keep the process alive.
-        figures_by_queue = await asyncio.wrap_future(in_background(partial(self._broker.all_figures, names)))
+        figures_by_queue = await asyncio.wrap_future(in_background(partial(self.broker.all_figures, names)))
         ready_counts = {}
         for name, figures in figures_by_queue.items():
             if isinstance(figures, BrokerError):
@@ -218,13 +205,13 @@ class DrainMonitor:
             if not figures.ready:
                 continue
             if figures.paused:
-                are_all_paused = await asyncio.wrap_future(in_background(partial(self._broker.is_paused, ALL_QUEUES)))
+                are_all_paused = await asyncio.wrap_future(in_background(partial(self.broker.is_paused, ALL_QUEUES)))
                 target = "--all" if are_all_paused else name
                 problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {target}")
                 continue
-            if figures.held_for or self._holds.seconds_left(queues[name]):
+            if figures.held_for or self.holds.seconds_left(queues[name]):
                 return DrainPending(f"jobs of {name} wait until the hold of a Retry has ended", is_own_work=True)
-            backlog = self._session.key_backlog(name)
+            backlog = self.session.key_backlog(name)
             if backlog is not None:
                 if backlog.paused:
                     problems.append(f"{name} has ready jobs of paused keys; to list the keys: postroom limits {name}")
@@ -247,8 +234,8 @@ class DrainMonitor:
     async def _are_behind_retries(self, queue: QueueState, figures: Figures) -> bool:
         """Returns whether it is certain that all events which the broker counts as ready wait for the retry of an
         earlier event of their key: this is the only consumer, it has room, and the broker has nothing to give it."""
-        if figures.consumers > 1 or not self._broker.counts_exactly:
+        if figures.consumers > 1 or not self.broker.counts_exactly:
             return False
         if not queue.gate.awaits_retries_below(queue.subscription.prefetch):
             return False
-        return not await self._session.owed(queue.name)
+        return not await self.session.owed(queue.name)

@@ -41,7 +41,9 @@ class Pool:
         size = self.size = FixedSize(plan_fixed_pool(group, processes=size.processes, threads=size.threads))
         self.members = [self.executor() for _ in range(size.processes)]
         size.serve(self.queues, self.members)
-        self.dispatcher = Dispatcher(size, self.queues, active, SimpleNamespace(), self.run, None)
+        self.dispatcher = Dispatcher(
+            size, self.queues, active, SimpleNamespace(), self.run, None, lambda _, room: room
+        )
         self.unstarted, self.allowed, self.running, self.ends = {}, {}, Counter(), []
         self.used, self.numbers = Counter(), itertools.count()
 

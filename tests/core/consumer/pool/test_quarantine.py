@@ -12,14 +12,14 @@ from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.in_flight import InFlightEvents, PendingCancellation
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
-from tests.core.consumer.queue_states import queue_state
+from tests.core.consumer.queue_states import NoHooks, queue_state
 
 
 def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
     async def cancel():
         queue = queue_of("one")
         in_flight = InFlightEvents()
-        settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, ConsumerLog())
+        settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, ConsumerLog(), NoHooks())
         quarantine = create_quarantine(SimpleNamespace(all=[]), {"one": queue}, queue.active, settlement)
         quarantine.executors = [
             SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)

@@ -36,18 +36,13 @@ class Hooks(Protocol):
 class HookCalls:
     """Runs the hooks of burials as background tasks, so that a burial can stop waiting for them."""
 
-    def __init__(self, hooks: Hooks | None, tasks: BackgroundTasks) -> None:
+    def __init__(self, hooks: Hooks, tasks: BackgroundTasks) -> None:
         self._hooks = hooks
         self._tasks = tasks
-
-    def stores_endings(self, queue: str, headers: Headers) -> bool:
-        return self._hooks is not None and self._hooks.stores_endings(queue, headers)
 
     async def before_burial(self, delivery: Delivery, headers: Headers) -> str:
         """Has the built-in extensions record the burial, and then waits up to ``HOOKS_TIMEOUT`` for the application's
         hooks, which may keep running. Returns why the recording has failed, or an empty string."""
-        if self._hooks is None:
-            return ""
         record_task = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
         if not record_task.done():
             return ABOUT_TO_EXIT

@@ -3,7 +3,6 @@
 
 import time
 from collections.abc import Mapping, Sequence
-from enum import Enum, auto
 from typing import Final
 
 from postroom.base.policy.failures import FailureTracker, Fate
@@ -11,7 +10,7 @@ from postroom.base.policy.verdict import AckVerdict, BuryVerdict, FailureKind, R
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import ConsumerLog, format_run_time
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed
 from postroom.errors import FlowChanged
@@ -20,30 +19,6 @@ _ERROR_TYPES_BY_KIND: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
 }
-
-
-class CancelStage(Enum):
-    """How far an event had come when its cancellation took effect."""
-
-    UNSTARTED = auto()
-    """It was waiting in the consumer."""
-    TAKEN_BACK = auto()
-    """It came back from an executor without an outcome, and may have started there."""
-    RUNNING = auto()
-    """It was running, and has ended with a failure."""
-    KILLED = auto()
-    """It was running, and ended only with its executor."""
-
-
-def cancellation_reason(stage: CancelStage, failure: Failed | None) -> str:
-    """Describes a cancellation. ``failure`` is the outcome of an event that was ``RUNNING``."""
-    if stage is CancelStage.UNSTARTED:
-        return "it was cancelled before it started"
-    if stage is CancelStage.KILLED:
-        return "it was cancelled, and its process was killed, because it did not end"
-    if stage is CancelStage.RUNNING and failure is not None:
-        return f"it was cancelled after {format_run_time(failure.seconds)}"
-    return "it was cancelled"
 
 
 def _fate_of(verdict: Verdict | None) -> Fate:

@@ -30,9 +30,8 @@ from postroom.base.schedules.schedule_header import until_next_run
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
-from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply, error_reply
-from postroom.brokers.session import Delivery, Session
+from postroom.brokers.session import Session
 from postroom.core.consumer.gates.gate import Gate
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import ConsumerLog, describe_event, format_run_time
@@ -43,7 +42,7 @@ from postroom.errors import PostroomError
 
 from .delayed_ticks import DelayedTicks
 from .hook_calls import HookCalls, Hooks
-from .outcome_log import CancelStage, OutcomeLog, cancellation_reason
+from .outcome_log import OutcomeLog
 
 log = logging.getLogger("postroom")
 
@@ -68,7 +67,7 @@ class Settlement:
         in_flight: InFlightEvents,
         queues: Mapping[str, QueueState],
         log: ConsumerLog,
-        hooks: Hooks | None = None,
+        hooks: Hooks,
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self._session = session
@@ -82,6 +81,7 @@ class Settlement:
         # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
         self.tasks = BackgroundTasks()
         self._hooks = HookCalls(hooks, self.tasks)
+        self._stores_endings = hooks.stores_endings
 
     # Events that an executor had
 
@@ -188,11 +188,10 @@ class Settlement:
         self,
         event: InFlightEvent,
         cancellation: PendingCancellation,
-        stage: CancelStage = CancelStage.TAKEN_BACK,
+        reason: str = "it was cancelled",
         failure: Failed | None = None,
     ) -> None:
         """Drops or buries a cancelled event. ``failure`` is the outcome of its handler, if there is one."""
-        reason = cancellation_reason(stage, failure)
         headers = event.delivery.message.headers
         traceback = "" if failure is None else failure.traceback
         burial = policy.make_burial(headers, reason, traceback, self.moment())
@@ -212,7 +211,8 @@ class Settlement:
 
     def _settle_failure(self, event: InFlightEvent, failure: Failed) -> None:
         if event.cancelled is not None:
-            self.settle_cancellation(event, event.cancelled, CancelStage.RUNNING, failure)
+            reason = f"it was cancelled after {format_run_time(failure.seconds)}"
+            self.settle_cancellation(event, event.cancelled, reason, failure)
             return
         verdict = policy.after_failure(event.delivery.message, failure, self.retry_options(event), self.moment())
         self._outcomes.record_failure(event.delivery, failure, verdict)
@@ -223,7 +223,8 @@ class Settlement:
     def settle_crash(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
         """Retries or buries an event that killed its executor, or settles it as cancelled if it was."""
         if event.cancelled is not None:
-            self.settle_cancellation(event, event.cancelled, CancelStage.KILLED)
+            reason = "it was cancelled, and its process was killed, because it did not end"
+            self.settle_cancellation(event, event.cancelled, reason)
             return
         options = self.retry_options(event)
         queue_policy = self._queues[event.delivery.queue].declaration.policy
@@ -331,7 +332,7 @@ class Settlement:
     def _drop_unstarted(self, event: InFlightEvent, reason: str) -> None:
         headers = event.delivery.message.headers
         verdict: Verdict = AckVerdict()
-        if self._hooks.stores_endings(event.delivery.queue, headers):
+        if self._stores_endings(event.delivery.queue, headers):
             burial = policy.make_burial(headers, reason, "", self.moment())
             verdict = policy.mark_unrecorded(burial, UnrecordedEnding.REPLACED)
         self._carry_out(event, verdict)
@@ -476,8 +477,8 @@ class Settlement:
             try:
                 # The hooks need the event's own headers, which say who waits for it.
                 headers = policy.make_burial(delivery.message.headers, reason, "", self.moment()).headers
-                if not hooks_have_run:
-                    await self._require_burial_record(delivery, headers)
+                if not hooks_have_run and (problem := await self._hooks.before_burial(delivery, headers)):
+                    raise PostroomError(f"its burial cannot be recorded: {problem}")
                 is_stored = await self._session.bury(delivery, verdict.headers)
             except Exception:
                 log.exception(
@@ -500,12 +501,6 @@ class Settlement:
             # Its followers must wait for the retry, which any consumer may run.
             self.give_back(gate.withdraw_followers(event))
         gate.note_finished([event])
-
-    async def _require_burial_record(self, delivery: Delivery, headers: Headers) -> None:
-        """Calls the hooks of a burial, and raises PostroomError if they cannot record it."""
-        problem = await self._hooks.before_burial(delivery, headers)
-        if problem:
-            raise PostroomError(f"its burial cannot be recorded: {problem}")
 
     async def _reschedule(self, event: InFlightEvent, verdict: RescheduleVerdict) -> bool:
         """Has the broker store the event with the verdict's headers, and returns whether it has."""
@@ -560,10 +555,6 @@ class Settlement:
         delivery = event.delivery
         delivery.message.headers = delivery.message.headers | {h.SUSPECT: True, h.NEEDS_WORKER: delivery.returns + 1}
         await self._session.note(delivery, delivery.message.headers)
-
-    async def finish(self, seconds: float) -> None:
-        """Waits up to ``seconds`` for the background tasks. The broker redelivers any event that stays unsettled."""
-        await self.tasks.wait(seconds)
 
     async def finish_before_exit(self, seconds: float) -> None:
         """Waits up to ``seconds`` for the background tasks. For the last ``STORING_TIME``, burials no longer wait for

@@ -31,7 +31,6 @@ class GatedQueue(Protocol):
     capacity: Capacity
 
     def add(self, event: InFlightEvent) -> None: ...
-    def room_beside_suspects(self, max_events: int) -> int: ...
     @property
     def held_suspects(self) -> int: ...
 
@@ -92,9 +91,6 @@ class Gate:
         """Removes and returns the next events for an executor with room for ``max_events``, or a batch for a batch
         handler. If none may start yet, the second value is the seconds until it is worth trying again, or None if
         running events must finish first."""
-        max_events = self._queue.room_beside_suspects(max_events)
-        if not max_events:
-            return [], None
         waiting = self._queue.waiting
         declaration = self._queue.declaration
         if declaration.kind.is_batch:

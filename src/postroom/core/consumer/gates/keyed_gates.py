@@ -86,9 +86,6 @@ class KeyedGate(Gate):
         if self._limits is None:
             return super().take(max_events, executor_events)
         queue = self._queue
-        max_events = queue.room_beside_suspects(max_events)
-        if not max_events:
-            return [], None
         running, unstarted = executor_events(queue.name)
         # Suspects count as running, so that there will be room for them.
         events = self._limits.start_next(queue.waiting, chain(running, *queue.suspects.groups), unstarted, max_events)
@@ -309,14 +306,9 @@ class LocalKeys(KeyedGate):
 
     owns_keys = True
 
-    def __init__(
-        self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
-    ) -> None:
-        super().__init__(queue, on_turn, on_retrying)
-        self.needs_exact_prefetch = self._order is not None
-
     def change(self, declaration: QueueDeclaration) -> None:
         super().change(declaration)
+        self.needs_exact_prefetch = self._order is not None
         throttle = declaration.throttle
         self.sends_ahead = throttle is None or (self.has_rate and not throttle.unique)
 

@@ -71,7 +71,8 @@ class Offer(Struct, frozen=True):
 
 class Dispatcher:
     """Sends the waiting events of a pool's ``queues`` to the executors that its ``size`` names. It calls
-    ``feed_later`` with a queue and a number of seconds if that queue's events may start only then."""
+    ``feed_later`` with a queue and a number of seconds if that queue's events may start only then.
+    ``room_beside_suspects`` lowers a number of events to what the slots of suspects leave."""
 
     def __init__(
         self,
@@ -81,6 +82,7 @@ class Dispatcher:
         executors: Executors,
         send_events: SendEvents,
         feed_later: Callable[[QueueState, float], None],
+        room_beside_suspects: Callable[[QueueState, int], int],
     ) -> None:
         self.queues = queues
         self._queues_by_name = {queue.name: queue for queue in queues}
@@ -89,6 +91,7 @@ class Dispatcher:
         self._executors = executors
         self._send_events = send_events
         self._feed_later = feed_later
+        self._room_beside_suspects = room_beside_suspects
         self._competing_queues = {queue.name: queue for queue in queues if size.competes(queue)}
         # As in fair queuing, each queue's run time is summed up. An idle queue saves up no time, because its sum is
         # raised to the virtual clock when it gets its next turn.
@@ -264,6 +267,9 @@ class Dispatcher:
         max_events = min(best_offer.room, math.ceil(len(queue.waiting) / len(offers)))
         if best_offer.new_slots and queue.gate.fills_slots_first:
             max_events = min(max_events, best_offer.new_slots)
+        max_events = self._room_beside_suspects(queue, max_events)
+        if not max_events:
+            return False
         events, due_in = queue.gate.take(max_events, self._find_sent_events)
         if not events:
             if due_in is not None:

@@ -93,7 +93,7 @@ class ExecutorPool:
         self.starts = HandlerStarts(self, queues)
         self.serving = False
         self.stopping = False
-        self._size = size
+        self.size = size
         self._split = split
         self._size_for_main_thread = size_for_main_thread
         self._executors = executors
@@ -135,15 +135,6 @@ class ExecutorPool:
     def serves(self, queue: QueueState) -> bool:
         return self.serving and self._dispatcher.serves(queue)
 
-    @property
-    def processes(self) -> int:
-        """How many executors the pool should have now."""
-        return self._size.processes
-
-    @property
-    def size(self) -> PoolSize:
-        return self._size
-
     def must_keep(self, name: str) -> bool:
         """Returns whether the queue's policy keeps it in this pool."""
         return any(queue.name == name and queue.policy.stays_in_pool for queue in self.declarations)
@@ -157,8 +148,8 @@ class ExecutorPool:
 
     def serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its handlers get the main thread."""
-        plan = self._size.plan
-        needs_one_thread = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).per_executor == 1
+        plan = self.size.plan
+        needs_one_thread = len(self.declarations) == 1 and self.size.ceiling(self.declarations[0]).per_executor == 1
         if needs_one_thread or (executor.is_quarantine and plan.threads):
             executor.serve(self.declarations, threads=1)
         else:
@@ -176,8 +167,16 @@ class ExecutorPool:
         queues = [self._queues[declaration.name] for declaration in declarations]
         for queue, declaration in zip(queues, declarations, strict=True):
             queue.declaration = declaration
-        self._size.serve(queues, self._members.executors)
-        return Dispatcher(self._size, queues, self._active_queues, self._executors, self._assign, feed_later)
+        self.size.serve(queues, self._members.executors)
+        return Dispatcher(
+            self.size,
+            queues,
+            self._active_queues,
+            self._executors,
+            self._assign,
+            feed_later,
+            self._room_beside_suspects,
+        )
 
     def serve(self) -> None:
         """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
@@ -185,7 +184,7 @@ class ExecutorPool:
         self.serving = True
         self._dispatcher = self._create_dispatcher(self.declarations)
         for queue in self.served:
-            queue.attach(self)
+            queue.pool = self
             # A queue that has just moved here stays subscribed: on RabbitMQ, returned events would lose their order.
             if not self._members.accepts_events and queue.former is None:
                 self._subscriptions.unsubscribe(queue)
@@ -200,13 +199,13 @@ class ExecutorPool:
             log.warning("%s can start again, because the earlier error is gone", ", ".join(recovered_names))
         for queue in self.served:
             queue.cannot_start = ""
-            self._subscriptions.subscribe(queue, self._size.ceiling(queue.declaration).executors)
+            self._subscriptions.subscribe(queue, self.size.ceiling(queue.declaration).executors)
 
     def stop(self) -> list[ExecutorProcess]:
         """Stops taking events and starting executors. Returns the remaining executors."""
         self.serving = False
         self.stopping = True
-        self._size.stop()
+        self.size.stop()
         for executor in self._all_executors():
             self._costs.measure(executor)
         return self._all_executors()
@@ -221,7 +220,7 @@ class ExecutorPool:
             self._costs.note_failure(message.queue, message.seconds)
         match message:
             case Failed() if executor.lacked_main_thread(message) and not self.must_keep(message.queue):
-                self._separation.isolate(executor, message.queue, self._size)
+                self._separation.isolate(executor, message.queue)
                 self._run_again(executor, message, "it did not have the main thread")
             case Failed(is_excusable=True) if executor.workload.is_excused(message.places[0]):
                 self._run_again(executor, message, "another queue may have blocked its event loop")
@@ -242,7 +241,7 @@ class ExecutorPool:
             case Logged():
                 self._log.logged(message)
             case NeedsOwnProcess(name):
-                self._separation.isolate(executor, name, self._size)
+                self._separation.isolate(executor, name)
                 self._members.replace_now(executor)  # It accepts no more events.
             case NeedsReplacement() if executor.is_quarantine:
                 executor.end()
@@ -255,9 +254,9 @@ class ExecutorPool:
             case ThreadHazard(text):
                 self._log.thread_hazard(text)
             case UsedDatabase(name):
-                self._size.note_database_use(self._queues[name])
+                self.size.note_database_use(self._queues[name])
             case ConnectionCount():
-                self._size.record_connection_count(message)
+                self.size.record_connection_count(message)
             case CleanedUp():
                 self._executors.housekeeping.schedule_next_cleanup()
             case Declared():
@@ -266,9 +265,9 @@ class ExecutorPool:
                 self.starts.note_starting(executor, name)
             case Ready(pools):
                 if not self.starts.first_result.done():
-                    self._size.check_connection_pools(pools, self.declarations)
+                    self.size.check_connection_pools(pools, self.declarations)
                 if not executor.is_quarantine and not self.stopping:
-                    self._size.note_ready(executor, pools)
+                    self.size.note_ready(executor, pools)
                 self._handle_ready(executor)
             case HandlersFailed() if not self.stopping:
                 self.starts.handle_handler_failures(executor, message)
@@ -288,7 +287,7 @@ class ExecutorPool:
         queue.timing.add(outcome.seconds, events)
         executor.workload.finished_counts[outcome.queue] += len(outcome.places)
         self._dispatcher.add_run_time(queue, outcome.seconds)
-        self._size.record_outcome(queue, outcome)
+        self.size.record_outcome(queue, outcome)
         self._subscriptions.update_prefetch(queue)
         self._feed_elsewhere([queue])
         self._members.recycle_if_due(executor, queue)
@@ -326,14 +325,14 @@ class ExecutorPool:
     def leave_shared_threads(self, names: list[str]) -> bool:
         """Gives each of these queues its own executors, because it needs the main thread. If no other queue remains,
         the last one keeps this pool, with a new size. Returns False if there is nothing to change."""
-        if len(self.declarations) == 1 and self._size.plan.threads is None:
+        if len(self.declarations) == 1 and self.size.plan.threads is None:
             return False
         leaving_names = names[: len(self.declarations) - 1]
         if leaving_names:
             self.move_queues(dict.fromkeys(leaving_names, Move(MoveReason.NEEDS_MAIN_THREAD)))
         if len(leaving_names) < len(names):
-            self._size.stop()
-            self._size = self._size_for_main_thread(self.declarations[0])
+            self.size.stop()
+            self.size = self._size_for_main_thread(self.declarations[0])
             self._members.end_all()
             if self.serving:
                 self.serve()
@@ -371,11 +370,11 @@ class ExecutorPool:
             self._quarantine.feed()
         self._dispatcher.feed()
         for executor in self._members.executors:
-            executor.flush()
+            executor.socket.flush()
         for queue in list(self._subscriptions.yielded):
             if self.serves(queue) and not self._dispatcher.is_full_for(queue):
                 self._subscriptions.take_again(queue)
-        if "check" not in self._timers and self._size.needs_checks:
+        if "check" not in self._timers and self.size.needs_checks:
             self._check_soon()
 
     def isolate(self, suspect: InFlightEvent) -> bool:
@@ -385,7 +384,7 @@ class ExecutorPool:
     def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
         return self._quarantine.running(queue)
 
-    def room_beside_suspects(self, queue: QueueState, max_events: int) -> int:
+    def _room_beside_suspects(self, queue: QueueState, max_events: int) -> int:
         """Returns how many of ``max_events`` further events of the queue may start without taking the slots of
         suspects."""
         if self._executors.reservation is not None:
@@ -404,15 +403,15 @@ class ExecutorPool:
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None:
         """Sends events to an executor that runs one at a time."""
         self._assign(executor, queue, events, slots=1)
-        executor.flush()
+        executor.socket.flush()
 
     def _assign(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int) -> None:
         """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. Also
         schedules the checks of time limits, and recycles the executor if that is due."""
-        gets_main_thread = self._size.plan.offers_main_thread and not executor.workload.events
+        gets_main_thread = self.size.plan.offers_main_thread and not executor.workload.events
         work = executor.workload.assign(queue.name, events, slots)
         self._costs.active_queues[executor].add(queue.name)
-        work.is_exclusive = self._size.is_exclusive(queue)
+        work.is_exclusive = self.size.is_exclusive(queue)
         work.on_main_thread = gets_main_thread or work.is_exclusive
         if work.is_exclusive:
             executor.workload.exclusive_queues.add(queue.name)
@@ -437,14 +436,14 @@ class ExecutorPool:
         if self.serving:
             self._resize(lag)
             Rebalancer(
-                self._size, self._dispatcher, self._members.executors, self._active_queues, self._subscriptions
+                self.size, self._dispatcher, self._members.executors, self._active_queues, self._subscriptions
             ).run()
         self._members.end_replaced()
         for executor in self._all_executors():
             if not executor.ready or not executor.workload.events:
                 continue
             self._check_soon()
-            self._separation.check_loop(executor, self._size)
+            self._separation.check_loop(executor)
             self._time_limits.enforce(executor)
             self._members.replace_if_stopping(executor)
         if self._costs.active_queues:
@@ -452,10 +451,10 @@ class ExecutorPool:
 
     def _resize(self, lag: float) -> None:
         """Lets the size adjust itself, and then follows it with the prefetch and the number of executors."""
-        processes = self._size.processes
-        for queue in self._size.adjust(lag, self._executors.load_outside(self._all_executors())):
+        processes = self.size.processes
+        for queue in self.size.adjust(lag, self._executors.load_outside(self._all_executors())):
             self._subscriptions.update_prefetch(queue)
-        if self._size.processes > processes:
+        if self.size.processes > processes:
             self.start()
         self._members.end_surplus()
         self.feed()
@@ -469,7 +468,7 @@ class ExecutorPool:
         cause = ExitCause(ExitKind.TIME_LIMIT) if workload.overdue else ExitCause.from_status(status)
         was_unused = executor.accepts_events and not workload.finished_counts and not workload.running()
         held_queues = dict.fromkeys(self._queues[event.delivery.queue] for event in workload.events.values())
-        self._size.note_exit(executor)
+        self.size.note_exit(executor)
         self._costs.note_exit(executor)
         for event in workload.take_finished():
             self._settlement.settle_successes([event], None)

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from postroom.base.text.advice import own_executor
 from postroom.core.consumer.planning.plan import Move, MoveReason
@@ -12,33 +12,20 @@ from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_selection import abbreviate_names
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.timers import Timers
-from postroom.core.executor.protocol import HandlersFailed, QueueDeclaration
+from postroom.core.executor.protocol import HandlersFailed
+
+from .members import Pool
 
 log = logging.getLogger("postroom")
 
 SLOW_START: Final = 10.0  # seconds after which a handler that is still starting is logged
 
 
-class PoolForStarts(Protocol):
-    """The part of ``ExecutorPool`` that ``HandlerStarts`` uses."""
-
-    declarations: list[QueueDeclaration]
-    serving: bool
-    stopping: bool
-
-    @property
-    def names(self) -> list[str]: ...
-    def must_keep(self, name: str) -> bool: ...
-    def serve_in(self, executor: ExecutorProcess) -> None: ...
-    def move_queues(self, moves: dict[str, Move]) -> None: ...
-    def leave_shared_threads(self, names: list[str]) -> bool: ...
-
-
 class HandlerStarts:
     """Follows the starts of the handlers in a pool's executors. The future ``first_result`` resolves when the first
     start has succeeded or failed, with the error of each queue that failed."""
 
-    def __init__(self, pool: PoolForStarts, queues: Mapping[str, QueueState]) -> None:
+    def __init__(self, pool: Pool, queues: Mapping[str, QueueState]) -> None:
         self.first_result: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
         self._pool = pool
         self._queues = queues

@@ -7,30 +7,35 @@ from itertools import count
 from typing import Any, Protocol
 
 from postroom.base.policy.retry import restart_delay
+from postroom.core.consumer.planning.plan import Move
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors, Template
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.sizing.size import PoolSize
+from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.consumer.timers import Timers
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 
 log = logging.getLogger("postroom")
 
 
-class PoolForMembers(Protocol):
-    """The part of ``ExecutorPool`` that ``PoolMembers`` uses."""
+class Pool(Protocol):
+    """What the parts of an ``ExecutorPool`` may ask of it."""
 
     declarations: list[QueueDeclaration]
+    size: PoolSize
+    serving: bool
     stopping: bool
 
     @property
     def names(self) -> list[str]: ...
-    @property
-    def processes(self) -> int: ...
-    @property
-    def size(self) -> PoolSize: ...
+    def serves(self, queue: QueueState) -> bool: ...
+    def must_keep(self, name: str) -> bool: ...
     def serve_in(self, executor: ExecutorProcess) -> None: ...
     def feed(self) -> None: ...
+    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
+    def move_queues(self, moves: dict[str, Move]) -> None: ...
+    def leave_shared_threads(self, names: list[str]) -> bool: ...
 
 
 class PoolMembers:
@@ -43,7 +48,7 @@ class PoolMembers:
 
     def __init__(
         self,
-        pool: PoolForMembers,
+        pool: Pool,
         all_executors: Executors,
         template: Template,
         *,
@@ -80,7 +85,7 @@ class PoolMembers:
 
     @property
     def _lacks_executors(self) -> bool:
-        return len(self._members) - len(self._retiring) < self._pool.processes
+        return len(self._members) - len(self._retiring) < self._pool.size.processes
 
     @property
     def _needs_main_process(self) -> bool:
@@ -98,15 +103,12 @@ class PoolMembers:
             self._members.append(first_executor)
             self._pool.serve_in(first_executor)
         while self._lacks_executors:
-            self._members.append(self._start_executor())
+            self._members.append(self.start_executor())
 
-    def start_for_quarantine(self, others: Sequence[ExecutorProcess]) -> ExecutorProcess:
-        """Starts an executor that does not become a member. Its index also differs from those of ``others``."""
-        return self._start_executor(is_quarantine=True, others=others)
-
-    def _start_executor(
+    def start_executor(
         self, *, is_quarantine: bool = False, others: Sequence[ExecutorProcess] = ()
     ) -> ExecutorProcess:
+        """Starts an executor without making it a member. Its index also differs from those of ``others``."""
         # After a failed start the application is imported again, because its files may have been corrected.
         imports_again = self._start_failed
         queues = None

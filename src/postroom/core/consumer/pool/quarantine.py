@@ -20,7 +20,7 @@ A consumer runs only one marked event at a time. The others wait in it, in ``Sus
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Final, Protocol
+from typing import Final
 
 from postroom.base.policy.blame import Crash, ExitCause, ExitKind, blame
 from postroom.base.system import container, process_usage
@@ -30,29 +30,17 @@ from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.session.subscriptions import Subscriptions
-from postroom.core.consumer.sizing.size import PoolSize
 from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.consumer.timers import Timers
 from postroom.core.history.attempt import CUT_OFF
 
-from .members import PoolMembers
+from .members import Pool, PoolMembers
 from .reservations import Reservations
 from .suspect_slots import SuspectSlots
 
 IDLE_TIMEOUT: Final = 30.0  # seconds that the last quarantine executor waits for another suspect
 LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether the limits and the memory let a suspect run
-
-
-class PoolForQuarantine(Protocol):
-    """The part of ``ExecutorPool`` that its quarantine uses."""
-
-    stopping: bool
-
-    @property
-    def size(self) -> PoolSize: ...
-    def serves(self, queue: QueueState) -> bool: ...
-    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
 
 
 class Quarantine:
@@ -61,7 +49,7 @@ class Quarantine:
 
     def __init__(
         self,
-        pool: PoolForQuarantine,
+        pool: Pool,
         members: PoolMembers,
         *,
         executors: Executors,
@@ -298,7 +286,7 @@ class Quarantine:
     def open(self) -> None:
         """Starts the first executor, unless it exists or awaits a restart, or the pool is stopping."""
         if not self.executors and "open" not in self._timers and not self._pool.stopping:
-            self.executors.append(self._members.start_for_quarantine(self.executors))
+            self.executors.append(self._members.start_executor(is_quarantine=True, others=self.executors))
 
     def _grow(self) -> None:
         """Starts one more executor if all are still busy after a moment, in which their suspects allocate memory."""
@@ -316,7 +304,7 @@ class Quarantine:
         largest_size = max(process_usage.resident(executor.pid) or 0 for executor in self.executors)
         available_memory = container.available_memory(limit=self._executors.memory_limit)
         if available_memory is None or available_memory >= 2 * largest_size:
-            self.executors.append(self._members.start_for_quarantine(self.executors))
+            self.executors.append(self._members.start_executor(is_quarantine=True, others=self.executors))
 
     def reopen(self, delay: float) -> None:
         """Replaces a dead executor after ``delay`` seconds, if suspects are waiting."""

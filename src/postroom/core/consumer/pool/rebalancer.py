@@ -7,6 +7,8 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+from msgspec import Struct
+
 from postroom.base.policy import prefetch
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
@@ -23,28 +25,20 @@ RunTimes = dict[ExecutorProcess, list[float]]
 """The seconds for which each of a queue's running events has run, by executor."""
 
 
-class Rebalancer:
+class Rebalancer(Struct, frozen=True):
     """Makes one pass over the queues of a serving pool, and moves the events that wait too long."""
 
-    def __init__(
-        self,
-        size: PoolSize,
-        dispatcher: Dispatcher,
-        members: Sequence[ExecutorProcess],
-        active_queues: ActiveQueues[QueueState],
-        subscriptions: Subscriptions,
-    ) -> None:
-        self._size = size
-        self._dispatcher = dispatcher
-        self._members = members
-        self._active_queues = active_queues
-        self._subscriptions = subscriptions
+    size: PoolSize
+    dispatcher: Dispatcher
+    members: Sequence[ExecutorProcess]
+    active_queues: ActiveQueues[QueueState]
+    subscriptions: Subscriptions
 
     def run(self) -> None:
-        active_queues = [queue for queue in self._active_queues.all() if self._dispatcher.serves(queue)]
-        busy_queues = [queue for queue in active_queues if queue.waiting or self._size.count_held_slots(queue)]
+        active_queues = [queue for queue in self.active_queues.all() if self.dispatcher.serves(queue)]
+        busy_queues = [queue for queue in active_queues if queue.waiting or self.size.count_held_slots(queue)]
         run_times_by_queue: dict[str, RunTimes] = {}
-        for executor in self._members:
+        for executor in self.members:
             if not executor.ready:
                 continue
             for slot in executor.workload.busy():
@@ -60,13 +54,13 @@ class Rebalancer:
     def _recall_if_slow(self, queue: QueueState, run_times_by_executor: RunTimes) -> None:
         """Recalls the events that were sent ahead to an executor if they would wait there for over
         ``MAX_WAIT_AHEAD``, so that they can run elsewhere or make way for another queue."""
-        max_slots = self._size.bounds(queue).total
+        max_slots = self.size.bounds(queue).total
         for executor, run_times in run_times_by_executor.items():
             slots = executor.workload.slots[queue.name]
             unstarted_count = executor.workload.load[queue.name] - slots
             if not unstarted_count or len(run_times) < slots:
                 continue
-            if not self._size.plan.threads and slots >= max_slots:
+            if not self.size.plan.threads and slots >= max_slots:
                 continue  # The events could run nowhere else, and no other queue needs their threads.
             expected_run_time = queue.timing.mean or 0.0
             shortest_run_time = min(run_times)
@@ -88,27 +82,27 @@ class Rebalancer:
         elif stall_seconds > queue.timing.stall_timeout:
             queue.timing.stall_timeout = stall_seconds + prefetch.HELD_SECONDS
             queue.timing.mean = max(queue.timing.mean or 0.0, stall_seconds)
-            self._subscriptions.update_prefetch(queue)
-            self._subscriptions.share(queue, partial(self._recall, queue))
+            self.subscriptions.update_prefetch(queue)
+            self.subscriptions.share(queue, partial(self._recall, queue))
 
     def _yield_if_full(self, queue: QueueState) -> None:
         """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
         queue whose gate owns its keys stays while one of its events runs, because no other consumer could take over
         that key."""
-        is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
+        is_waiting = bool(queue.waiting) and self.dispatcher.is_full_for(queue)
         if is_waiting and queue.gate.owns_keys:
-            is_waiting = not self._size.count_held_slots(queue)
+            is_waiting = not self.size.count_held_slots(queue)
         now = time.monotonic()
-        has_yielded = queue in self._subscriptions.yielded
-        interval = prefetch.HELD_SECONDS if has_yielded else self._size.yields_after
+        has_yielded = queue in self.subscriptions.yielded
+        interval = prefetch.HELD_SECONDS if has_yielded else self.size.yields_after
         if not is_waiting and not has_yielded:
             queue.timing.served_at = now
         elif now - max(queue.timing.served_at, queue.active_since) > interval:
             queue.timing.served_at = now  # The broker is asked only once in each interval.
-            self._subscriptions.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
+            self.subscriptions.yield_if_shared(queue, partial(self.dispatcher.is_full_for, queue))
 
     def _recall(self, queue: QueueState) -> None:
-        for executor in self._members:
+        for executor in self.members:
             workload = executor.workload
             if executor.ready and workload.load.get(queue.name, 0) > workload.slots.get(queue.name, 0):
                 executor.send(Recall(queue.name))

@@ -15,7 +15,7 @@ from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.in_flight import InFlightEvent
-from postroom.core.consumer.state.reservation import Reservation
+from postroom.core.consumer.state.suspects import Reservation
 from postroom.core.consumer.timers import Timers
 
 CHECK_INTERVAL: Final = 0.05  # seconds between checks whether a reservation must end

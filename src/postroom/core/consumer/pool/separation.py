@@ -4,7 +4,6 @@ that block the shared event loop."""
 import logging
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import Protocol
 
 from postroom.base.text.advice import own_executor, own_process
 from postroom.core.consumer.planning.plan import Move, MoveReason
@@ -12,45 +11,30 @@ from postroom.core.consumer.processes.blocked_loop import BlockedLoopDetector
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.workload import BusySlot
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.sizing.size import PoolSize
-from postroom.core.executor.protocol import QueueDeclaration
 
-from .members import PoolMembers
+from .members import Pool, PoolMembers
 
 log = logging.getLogger("postroom")
 
 
-class PoolForSeparation(Protocol):
-    """The part of ``ExecutorPool`` that ``QueueSeparator`` uses."""
-
-    declarations: list[QueueDeclaration]
-    serving: bool
-    stopping: bool
-
-    @property
-    def names(self) -> list[str]: ...
-    def move_queues(self, moves: dict[str, Move]) -> None: ...
-    def leave_shared_threads(self, names: list[str]) -> bool: ...
-
-
 class QueueSeparator:
-    """Separates the queues of one pool. The methods take the pool's ``size``, because the pool may replace it."""
+    """Separates the queues of one pool."""
 
-    def __init__(self, pool: PoolForSeparation, members: PoolMembers, queues: Mapping[str, QueueState]) -> None:
+    def __init__(self, pool: Pool, members: PoolMembers, queues: Mapping[str, QueueState]) -> None:
         self._pool = pool
         self._members = members
         self._queues = queues
         self._loop_detectors: defaultdict[ExecutorProcess, BlockedLoopDetector] = defaultdict(BlockedLoopDetector)
 
-    def isolate(self, executor: ExecutorProcess, name: str, size: PoolSize) -> None:
+    def isolate(self, executor: ExecutorProcess, name: str) -> None:
         """Has each further event of the queue run alone in a process, on its main thread. The executors in which the
         queue has run are replaced, because it may have left objects there that belong to another thread."""
         if name not in self._pool.names or self._pool.stopping:
             return
         queue = self._queues[name]
-        if size.is_exclusive(queue):
+        if self._pool.size.is_exclusive(queue):
             return
-        is_isolated = size.isolate(queue)
+        is_isolated = self._pool.size.isolate(queue)
         if not is_isolated:
             has_moved = self._pool.leave_shared_threads([name])
             if not has_moved:
@@ -65,10 +49,10 @@ class QueueSeparator:
             if member.workload.finished_counts[name] or member.workload.load.get(name):
                 self._members.replace_now(member)
 
-    def check_loop(self, executor: ExecutorProcess, size: PoolSize) -> None:
+    def check_loop(self, executor: ExecutorProcess) -> None:
         """Separates the executor's async queues if one of them has blocked their event loop. A pool whose size the
         command has given is never split."""
-        if not executor.shares_threads or executor.is_quarantine or not size.plan.splits_blocked_loops:
+        if not executor.shares_threads or executor.is_quarantine or not self._pool.size.plan.splits_blocked_loops:
             return
         workload = executor.workload
         if not any(workload.queues[name].kind.is_async for name in workload.slots):

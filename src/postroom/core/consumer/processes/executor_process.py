@@ -59,7 +59,7 @@ class ExecutorProcess:
         is_quarantine: bool = False,
         forget: Callable[["ExecutorProcess"], None] = lambda _: None,
     ) -> None:
-        self._socket = ExecutorSocket(loop, self.read)
+        self.socket = ExecutorSocket(loop, self.read)
         self._forget = forget
         self._grace = max(MIN_EXIT_SECONDS, grace)
         self._loop = loop
@@ -88,7 +88,7 @@ class ExecutorProcess:
         # the foreground, so that a debugger can read the keyboard.
         process_group = None if start.foreground else 0
         self.process = subprocess.Popen(command, pass_fds=fds, process_group=process_group)
-        self._socket.child_end.close()
+        self.socket.child_end.close()
         self.pid = self.process.pid
         self.send(start)
 
@@ -96,14 +96,14 @@ class ExecutorProcess:
         """Asks ``parent`` to fork the process for this executor, or for a template if ``is_template``. Returns False
         if the request cannot be sent."""
         try:
-            parent._socket.send_with_descriptors(Fork(template=is_template), self._get_inherited_descriptors())
+            parent.socket.send_with_descriptors(Fork(template=is_template), self._get_inherited_descriptors())
         except OSError:
             return False
-        self._socket.child_end.close()
+        self.socket.child_end.close()
         return True
 
     def _get_inherited_descriptors(self) -> tuple[int, int]:
-        return self._socket.child_end.fileno(), self.workload.scoreboard.fd
+        return self.socket.child_end.fileno(), self.workload.scoreboard.fd
 
     @property
     def accepts_events(self) -> bool:
@@ -195,19 +195,12 @@ class ExecutorProcess:
 
     def send(self, message: Down) -> None:
         """Sends a message without blocking. If the process is dead, the message is dropped; ``on_death`` follows."""
-        self._socket.send(message)
-
-    def buffer(self, message: Down) -> None:
-        """Keeps a message until the next ``send`` or ``flush``."""
-        self._socket.buffer(message)
-
-    def flush(self) -> None:
-        self._socket.flush()
+        self.socket.send(message)
 
     def read(self) -> bool:
         """Reads and dispatches the executor's messages. Returns False if there was nothing to read."""
         try:
-            messages = self._socket.receive()
+            messages = self.socket.receive()
         except EOFError:
             if not self.pid:  # the fork has failed, so there is no process to reap
                 self.handle_exit(status=1)
@@ -284,7 +277,7 @@ class ExecutorProcess:
                 os.killpg(self.pid, signal.SIGKILL)
         while self.pid and self.read():
             pass
-        self._socket.close()
+        self.socket.close()
         self.stacks.flush()
         for answer in self._pending_drains:
             answer.set_result("its executor has ended")

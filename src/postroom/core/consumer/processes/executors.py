@@ -27,7 +27,7 @@ from postroom.base.system.release_link import ReleaseLink
 from postroom.base.url import without_login
 from postroom.brokers.questions import CancelMode
 from postroom.core.consumer.state.in_flight import InFlightEvent
-from postroom.core.consumer.state.reservation import Reservation
+from postroom.core.consumer.state.suspects import Reservation
 from postroom.core.executor.protocol import (
     CleanUp,
     Declared,
@@ -105,7 +105,7 @@ class Executors:
         """The template of the code that is being served."""
         self.is_shutting_down = False
         self.reservation: Reservation | None = None
-        self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping)
+        self.housekeeping = HousekeepingTimer(self._request_housekeeping)
         self._unlogged_failures: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
         self._first_broker: _BrokerIdentity | None = None
@@ -275,10 +275,6 @@ class Executors:
         """Tells the handlers of the selected events that these may be paused, so that a flow checks before a step."""
         for executor in self.all:
             executor.workload.warn_of_pause(queue, predicate)
-
-    def has_not_started(self, event: InFlightEvent) -> bool:
-        """Returns whether an executor holds the event and has not started it."""
-        return any(unstarted_event is event for unstarted_event in self.unstarted_events())
 
     def unstarted_events(self) -> Iterator[InFlightEvent]:
         for executor in self.all:

@@ -10,11 +10,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.blame import ExitCause, ExitKind
-from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Session
@@ -56,7 +55,7 @@ class AtMostOnce(Recovery):
     isolates_suspects = False
 
     def __init__(self, queue: QueueState, services: RecoveryServices) -> None:
-        super().__init__()
+        super().__init__(services.settlement.tasks)
         self._queue = queue
         self._services = services
         self._settlement = services.settlement
@@ -84,9 +83,6 @@ class AtMostOnce(Recovery):
             services.reporter.report_arrival(orphans)
             services.update_prefetch(self._queue)
 
-    def divert(self, event: InFlightEvent) -> bool:
-        return False
-
     def start_delay(self, event: InFlightEvent) -> float:
         """Applies the rate limit for the event's name."""
         message = event.delivery.message
@@ -102,25 +98,9 @@ class AtMostOnce(Recovery):
         return prefetch.recorded_ahead_count(self._queue.timing.mean, slots, self._recording_seconds)
 
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
-        """Records the starts in the background, and then sends the work. Calls ``not_sent`` instead if the recording
-        fails, or if the executor is stopping by then."""
         for event in events:
             event.is_start_recorded = True
-        self._settlement.tasks.start(self._send(executor, events, work, not_sent))
-
-    async def _send(
-        self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent
-    ) -> None:
-        started_at = time.monotonic()
-        is_recorded = executor.status is None and await self.record_starts(events)
-        seconds = time.monotonic() - started_at
-        self._recording_seconds += (seconds - self._recording_seconds) / SMOOTHING_SAMPLES
-        if executor.status is not None:  # The executor has died, and its events have been taken back.
-            return
-        if is_recorded and not executor.stopping:
-            executor.send(work)
-        else:
-            not_sent(executor, work)
+        super().send(executor, events, work, not_sent)
 
     async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
         """Records the starts at the broker. Returns False, after a short delay, if that fails or a delivery is
@@ -129,15 +109,15 @@ class AtMostOnce(Recovery):
             event.is_start_recorded = True
         deliveries = [event.delivery for event in events]
         are_valid = all(event.is_delivery_valid for event in events)
-        if are_valid and await self._services.session.note_starts(deliveries):
-            return True
-        await asyncio.sleep(NOTE_RETRY_DELAY)
-        return False
+        started_at = time.monotonic()
+        is_recorded = are_valid and await self._services.session.note_starts(deliveries)
+        if not is_recorded:
+            await asyncio.sleep(NOTE_RETRY_DELAY)
+        seconds = time.monotonic() - started_at
+        self._recording_seconds += (seconds - self._recording_seconds) / SMOOTHING_SAMPLES
+        return is_recorded
 
     # Endings
 
     def must_record_ending(self, failed: Failed | None) -> bool:
         return failed is None or failed.kind not in _NOTHING_TO_RECORD
-
-    def add_to(self, report: ConsumerReport) -> ConsumerReport:
-        return structs.replace(report, orphans=len(self.undecided))

@@ -27,13 +27,12 @@ class Isolation(Recovery):
     isolates_suspects = True
 
     def __init__(self, queue: QueueState, settlement: Settlement, in_flight: InFlightEvents) -> None:
-        super().__init__()
+        super().__init__(settlement.tasks)
         self._queue = queue
         self._settlement = settlement
         self._in_flight = in_flight
         self._is_after_outage = False
         self._exceeds_broker_timeout = False
-        self._unsent_count = 0  # how many messages to executors wait for their notes
 
     def note_outage(self) -> None:
         self._is_after_outage = True
@@ -82,22 +81,9 @@ class Isolation(Recovery):
 
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
         if executor.is_quarantine or not any(event.delivery.returns for event in events):
-            executor.buffer(work)
+            executor.socket.buffer(work)
         else:
-            self._unsent_count += 1
-            self._settlement.tasks.start(self._send(executor, events, work, not_sent))
-
-    async def _send(
-        self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent
-    ) -> None:
-        may_start = executor.status is None and await self.record_starts(events)
-        self._unsent_count -= 1
-        if executor.status is not None:  # The executor has died, and its events have been taken back.
-            return
-        if may_start and not executor.stopping:
-            executor.send(work)
-        else:
-            not_sent(executor, work)
+            super().send(executor, events, work, not_sent)
 
     async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
         """Notes the starts of the redelivered events. They may start even if the broker cannot store that now."""

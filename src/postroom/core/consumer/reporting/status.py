@@ -1,9 +1,8 @@
 """The consumer's status reports and its health check."""
 
 import asyncio
-import socket
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Final
@@ -11,6 +10,8 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.formatting import describe_duration
+from postroom.base.policy.failures import seconds_since
+from postroom.base.policy.releases import ROLLOUT_SECONDS
 from postroom.base.policy.report import (
     MAX_RUNNING,
     ConsumerReport,
@@ -37,11 +38,11 @@ from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.reload_state import ReloadState
 from postroom.core.executor.protocol import GetStacks
 
-from .recent_releases import RecentReleases
 from .watchdog import Watchdog
 
 MAX_STACKS: Final = 5  # in a report; the longest-running events get one
 MAX_OCCUPANTS: Final = 3
+MAX_FORMER_RELEASES: Final = 10
 MAX_PAYLOAD: Final = 160  # bytes of a running event's payload in a report
 MAX_REASON_LENGTH: Final = 300  # characters of a startup error; the log has the full text
 CHECK_INTERVAL: Final = 1.0  # seconds between checks whether a queue is empty
@@ -68,10 +69,10 @@ class StatusReporter:
         project: list[str],
     ) -> None:
         self._session = session
-        self._key_backlog = session.key_backlog
         self._active = active
         self.stopping = False
-        self._releases = RecentReleases()
+        self.release = ""  # the setting ``release`` of the code that takes new events
+        self._replaced_releases: deque[tuple[str, float]] = deque(maxlen=MAX_FORMER_RELEASES)  # with their ends
         self._project = project
         self._disks: list[disks.Disk] = []
         self._memory = ExecutorMemory(executors)
@@ -81,22 +82,19 @@ class StatusReporter:
         self._watchdog = watchdog
         self._reload_state = reload_state
         self._log = log
-        self._name = f"{name} on {socket.gethostname()}"
+        self._name = name
         self._queues_with_room: set[str] = set()
         # The queues that were empty at each check since they left the active ones.
         self._idle_queues: set[str] = set()
         self._checked_at = 0.0
-        # during one call of ``reports``.
+        # This holds during one call of ``reports``.
         self._occupants_cache: dict[tuple[frozenset[int], bool], list[Occupant]] = {}
 
-    @property
-    def release(self) -> str:
-        """The setting ``release`` of the code that takes new events."""
-        return self._releases.current
-
-    @release.setter
-    def release(self, release: str) -> None:
-        self._releases.adopt(release, time.monotonic())
+    def adopt_release(self, release: str) -> None:
+        """Remembers the previous release for a while, so that a check can tell a rolling deploy from a missed one."""
+        if self.release and self.release != release:
+            self._replaced_releases.append((self.release, time.monotonic()))
+        self.release = release
 
     async def run(self) -> None:
         """Monitors the queues, the disks and the executors' memory for the reports, until it is cancelled."""
@@ -148,7 +146,7 @@ class StatusReporter:
         rules = queue.declaration.keys
         if rules is None or rules.key_level is None:
             return
-        backlog = self._key_backlog(queue.name)
+        backlog = self._session.key_backlog(queue.name)
         busy_keys = count_busy_keys(backlog, queue.gate.find_busiest_key(backlog))
         queue.timing.measure_keys(rules.key_headers[rules.key_level], busy_keys)
 
@@ -204,7 +202,7 @@ class StatusReporter:
         if not queue.is_subscribed:
             return False
         prefetch = queue.subscription.prefetch
-        backlog = self._key_backlog(queue.name)
+        backlog = self._session.key_backlog(queue.name)
         if backlog is not None:
             is_nothing_due = backlog.waiting <= backlog.delayed + backlog.blocked
             return is_nothing_due and self._count_held_events(queue) <= max(prefetch // 2, queue.capacity.slots - 1)
@@ -233,14 +231,14 @@ class StatusReporter:
         slots = self._count_slots(queue)
         running = sorted(running_by_queue.get(queue.name, []), key=lambda event: -event.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(event, stack="") for event in running[MAX_STACKS:]]
-        backlog = self._key_backlog(queue.name)
+        backlog = self._session.key_backlog(queue.name)
         limits = queue.gate.report_limits(backlog)
         if limits is not None and limits.at_once and limits.most is None:
             slots = min(slots, limits.at_once)
         elif backlog is not None and backlog.total is not None and backlog.total.at_once:
             slots = min(slots, backlog.total.at_once)
         bottleneck = self._bottleneck(queue, len(running_by_queue.get(queue.name, ())))
-        report = ConsumerReport(
+        return ConsumerReport(
             consumer=self._name,
             queue=queue.name,
             up=now - tally.began,
@@ -249,8 +247,8 @@ class StatusReporter:
             rate=tally.rate(now),
             done=tally.done,
             in_hand=self._count_held_events(queue),
-            quiet=_seconds_since(tally.latest, now),
-            emptied=_seconds_since(emptied_at, now),
+            quiet=seconds_since(tally.latest, now),
+            emptied=seconds_since(emptied_at, now),
             problem=self._describe_problem(queue, now),
             running=running,
             stopping=self.stopping,
@@ -267,6 +265,7 @@ class StatusReporter:
             history=self._log.history_progress(),
             batched=self._count_batched_events(queue) if running and queue.is_batch else 0,
             occupants=[] if running else self._occupants(queue, pool, running_by_queue),
+            orphans=len(queue.recovery.undecided),
             commonest_name=self._commonest_name(queue, running),
             bottleneck=bottleneck,
             traits=queue.declaration.traits if bottleneck else None,
@@ -275,12 +274,11 @@ class StatusReporter:
             lines=queue.gate.report_held(),
             held_for=self._holds.seconds_left(queue),
             old_code=self._reload_state.report(now),
-            former_releases=self._releases.former(now),
+            former_releases=[name for name, ended_at in self._replaced_releases if now - ended_at < ROLLOUT_SECONDS],
             reloading=self._reload_state.is_loading,
             draining=queue.subscription.is_draining,
             paused=not queue.is_subscribed or (queue.subscription.paused and not self._holds.seconds_left(queue)),
         )
-        return queue.recovery.add_to(report)
 
     def _count_slots(self, queue: QueueState) -> int:
         """Returns how many events of the queue can run at a time. Just after a reload, the queue has few slots again,
@@ -371,9 +369,3 @@ class StatusReporter:
 
     def _count_held_events(self, queue: QueueState) -> int:
         return len(queue.waiting) + queue.suspects.count + self._executors.load(queue.name)
-
-
-def _seconds_since(moment: float | None, now: float) -> float | None:
-    if moment is None:
-        return None
-    return now - moment

@@ -1,11 +1,10 @@
 """Answers what other processes ask a consumer: its reports, the status of an event, or to cancel one."""
 
-import socket
 import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from msgspec import json, structs
+from msgspec import Struct, json, structs
 
 from postroom.base.policy.report import MAX_PAYLOAD_BYTES, ConsumerReport, HeldEventReport, RunningEventReport
 from postroom.base.wire import headers as h
@@ -19,7 +18,6 @@ from postroom.brokers.questions import (
     Question,
     StatusQuestion,
 )
-from postroom.core.consumer.cycle.outcome_log import CancelStage
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.processes.slot_report import report_slot
@@ -31,30 +29,19 @@ MAX_ANSWER_BYTES: Final = 60_000  # The details of an event must fit into one da
 MAX_STACK_LENGTH: Final = 5000
 
 
-class QuestionResponder:
+class QuestionResponder(Struct, frozen=True, kw_only=True):
     """Answers the questions that reach the consumer ``name`` through the broker.
 
     ``report`` returns the reports of the named queues. ``executors`` is None if handlers run in this process.
     """
 
-    def __init__(
-        self,
-        *,
-        name: str,
-        queues: Mapping[str, QueueState],
-        in_flight: InFlightEvents,
-        settlement: Settlement,
-        executors: Executors | None,
-        log: ConsumerLog,
-        report: Callable[[Collection[str]], list[ConsumerReport]],
-    ) -> None:
-        self._name = f"{name} on {socket.gethostname()}"
-        self._queues = queues
-        self._in_flight = in_flight
-        self._settlement = settlement
-        self._executors = executors
-        self._log = log
-        self._report = report
+    name: str
+    queues: Mapping[str, QueueState]
+    in_flight: InFlightEvents
+    settlement: Settlement
+    executors: Executors | None
+    log: ConsumerLog
+    report: Callable[[Collection[str]], list[ConsumerReport]]
 
     def answer(self, question: Question) -> Answer:
         if isinstance(question, StatusQuestion):
@@ -65,16 +52,16 @@ class QuestionResponder:
             if question.how == CancelMode.ITEMS:
                 return self._discard_items(question.queue, question.event)
             return self._cancel(question)
-        reports = self._report(question.queues or self._queues)
+        reports = self.report(question.queues or self.queues)
         if question.wants_ids:
             reports = [structs.replace(report, unfinished=self._list_unfinished(report.queue)) for report in reports]
         return merged(reports) if question.accepts_merged else reports
 
     def _list_unfinished(self, queue: str) -> list[str]:
-        return self._in_flight.ids_in(queue) + self._settlement.delayed_ticks.ids_in(queue)
+        return self.in_flight.ids_in(queue) + self.settlement.delayed_ticks.ids_in(queue)
 
     def _find_status(self, question: StatusQuestion) -> HeldEventReport | None:
-        events = self._in_flight.find(question.queue, question.event)
+        events = self.in_flight.find(question.queue, question.event)
         if not events:
             return None
         event = events[0]
@@ -90,13 +77,13 @@ class QuestionResponder:
     def _with_details(self, status: HeldEventReport, event: InFlightEvent) -> HeldEventReport:
         """Adds what the consumer has in memory. It asks no executor, so that watching an event cannot slow it."""
         message = event.delivery.message
-        log = self._log.latest_log(event.delivery.queue, message.id)
+        log = self.log.latest_log(event.delivery.queue, message.id)
         payload = masked_json(message.body)[:MAX_PAYLOAD_BYTES].decode(errors="replace")
         if len(message.body) > MAX_PAYLOAD_BYTES:
             payload += "…"
         details = structs.replace(
             status,
-            consumer=self._name,
+            consumer=self.name,
             name=h.name_of(message.headers),
             payload=payload,
             execution=self._find_execution(event),
@@ -109,39 +96,39 @@ class QuestionResponder:
 
     def _find_execution(self, event: InFlightEvent) -> RunningEventReport | None:
         """Returns the report of the slot in which the event runs, alone or in a batch."""
-        if self._executors is None:
+        if self.executors is None:
             return None
-        for executor in self._executors.all:
+        for executor in self.executors.all:
             if not executor.ready or event not in executor.workload.events.values():
                 continue
             batch = next((batch for batch in executor.workload.running() if event in batch), [])
             for slot in executor.workload.busy():
                 if slot.event in batch:
-                    report = report_slot(executor, slot, self._queues[slot.queue.name].timing.tally.mean)
+                    report = report_slot(executor, slot, self.queues[slot.queue.name].timing.tally.mean)
                     return structs.replace(report, stack=h.without_middle(report.stack, MAX_STACK_LENGTH))
         return None
 
     def _is_running(self, event: InFlightEvent) -> bool:
-        if event in self._queues[event.delivery.queue].recovery.undecided:  # It has started in another consumer.
+        if event in self.queues[event.delivery.queue].recovery.undecided:  # It has started in another consumer.
             return True
         if event.state is InFlightState.WAITING or event.delivery.is_duplicate:
             return False
-        if self._executors is None:
+        if self.executors is None:
             return True
-        return not self._executors.has_not_started(event)
+        return event not in self.executors.unstarted_events()
 
     def _discard_items(self, queue_name: str, prefix: str) -> bool:
         """Discards the unstarted items of a parallel step. Returns whether this consumer serves their queue."""
-        queue = self._queues.get(queue_name)
+        queue = self.queues.get(queue_name)
         if queue is None:
             return False
         # The newest go first, so that the end of an item does not give the turn to the next one of its key.
-        for event in reversed(self._in_flight.abandon_step(queue_name, prefix)):
+        for event in reversed(self.in_flight.abandon_step(queue_name, prefix)):
             if event.state is InFlightState.WAITING and event not in queue.recovery.undecided:
                 queue.remove(event)
-                self._settlement.discard_item(event)
-        if self._executors is not None and not queue.is_batch:
-            self._executors.recall_unstarted(queue_name, self._in_flight.is_abandoned)  # They go to ``wait_again``.
+                self.settlement.discard_item(event)
+        if self.executors is not None and not queue.is_batch:
+            self.executors.recall_unstarted(queue_name, self.in_flight.is_abandoned)  # They go to ``wait_again``.
         return True
 
     def _cancel(self, question: CancelQuestion) -> bool | None:
@@ -150,10 +137,10 @@ class QuestionResponder:
         mode = CancelMode(question.how)
         cancellation = PendingCancellation(time.monotonic(), bury=mode is CancelMode.BURY)
         results = []
-        for event in self._in_flight.find(question.queue, question.event):
+        for event in self.in_flight.find(question.queue, question.event):
             if question.requested_at is not None and event.delivery.message.published > question.requested_at:
                 continue
-            queue = self._queues[question.queue]
+            queue = self.queues[question.queue]
             if event not in queue.recovery.undecided:
                 results.append(self._cancel_event(queue, event, cancellation, mode))
             elif mode is CancelMode.UNSTARTED:
@@ -168,11 +155,11 @@ class QuestionResponder:
         """Cancels an event that this consumer holds, and returns whether that was possible."""
         if event.state is InFlightState.WAITING:
             queue.remove(event)
-            self._settlement.settle_cancellation(event, cancellation, CancelStage.UNSTARTED)
+            self.settlement.settle_cancellation(event, cancellation, "it was cancelled before it started")
             return True
-        if event.state is not InFlightState.RUNNING or queue.is_batch or self._executors is None:
+        if event.state is not InFlightState.RUNNING or queue.is_batch or self.executors is None:
             return False
-        can_cancel = self._executors.recall(event, mode)
+        can_cancel = self.executors.recall(event, mode)
         if can_cancel and event.cancelled is None:
             event.cancelled = cancellation  # If the event has started, TimeLimits ends it.
         return can_cancel

@@ -4,9 +4,10 @@ import math
 from collections.abc import Collection
 from operator import attrgetter
 
+from postroom.base.policy.budgets import ROUNDING_TOLERANCE
 from postroom.base.policy.report import Bottleneck
 
-from .executor_load import BUSY_SHARE, ROUNDING_TOLERANCE, ExecutorLoad
+from .executor_load import BUSY_SHARE, ExecutorLoad
 from .profile import Cap, QueueProfile
 from .resources import Resources
 from .workload_class import WorkloadClass

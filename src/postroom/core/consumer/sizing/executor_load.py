@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from postroom.base.databases.connections import ConnectionPool
+from postroom.base.policy.budgets import ROUNDING_TOLERANCE
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 
 from .profile import QueueProfile
@@ -14,8 +15,6 @@ from .workload_class import WorkloadClass
 
 BUSY_SHARE: Final = 0.9
 """The share of a core that the jobs in one process should use. The GIL allows at most one core."""
-ROUNDING_TOLERANCE: Final = 1e-6
-"""This is added before a quotient is rounded down, so that a floating-point error does not cost a slot."""
 
 
 class ExecutorLoad:

@@ -38,7 +38,6 @@ class PoolSize:
     def __init__(self, plan: PoolPlan) -> None:
         self.plan = plan
         self.processes = plan.processes
-        self._queues: Sequence[QueueState] = ()
         self._members: Sequence[ExecutorProcess] = ()
         self._ceilings: dict[str, ConcurrencyBounds] = {}
 
@@ -73,7 +72,6 @@ class PoolSize:
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         """Gives these queues their first slots. ``members`` is the pool's own list of its executors."""
-        self._queues = queues
         self._members = members
         self._ceilings = {queue.name: self.ceiling(queue.declaration) for queue in queues}
         for queue in queues:

@@ -4,9 +4,19 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from msgspec import Struct
+
 from .in_flight import InFlightEvent
 
 MAX_REMEMBERED: Final = 1000  # the oldest are forgotten first
+
+
+class Reservation(Struct, frozen=True, eq=False):
+    """A suspect's claim to be the only event in its consumer: no new event starts while it exists. One that
+    ``is_firm`` lasts until the ``suspect`` has ended, and any other only until another event waits."""
+
+    suspect: InFlightEvent
+    is_firm: bool
 
 
 class Suspects:
