@@ -66,7 +66,15 @@ def test_earlier_middleware_exits_if_a_later_one_cannot_enter(postroom: Room, sa
     assert said == ["in", "out"]
 
 
-def test_an_exception_that_the_middleware_catches_still_fails_the_attempt(postroom: Room, said: list[str]) -> None:
+@pytest.mark.parametrize("failing_queue", ["failing", "failing_async"])
+def test_an_exception_that_the_middleware_catches_still_fails_the_attempt(
+    postroom: Room, said: list[str], failing_queue: str
+) -> None:
+    @assign_queue("failing_async")
+    async def fail(event: int) -> None:
+        said.append("worker")
+        raise ValueError("the worker's own")
+
     @around_consume
     def swallowing(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         try:
@@ -74,7 +82,7 @@ def test_an_exception_that_the_middleware_catches_still_fails_the_attempt(postro
         except ValueError:
             said.append("caught")
 
-    queue_json_publish("failing", 1)
+    queue_json_publish(failing_queue, 1)
     with pytest.raises(ValueError, match="the worker's own"):
         postroom.drain()
     assert said == ["worker", "caught"]

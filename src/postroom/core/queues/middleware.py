@@ -77,8 +77,7 @@ class ConsumeMiddleware(Extension):
         self._enter = managers_of(function, "around_consume")
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Runs the handler inside the generator function. If the function swallows an exception, the attempt of a
-        synchronous handler still fails, but that of an async handler succeeds."""
+        """Runs the handler inside the generator function. If that swallows an exception, the attempt still fails."""
         enter = self._enter
 
         def surrounded(attempt: Attempt) -> Any:
@@ -92,7 +91,12 @@ class ConsumeMiddleware(Extension):
 
         async def surrounded_async(attempt: Attempt) -> Any:
             with enter(queue, attempt.events):
-                return await handler(attempt)
+                try:
+                    return await handler(attempt)
+                except BaseException as error:
+                    caught = error
+                    raise
+            raise caught
 
         return surrounded_async if inspect.iscoroutinefunction(handler) else surrounded
 
