@@ -113,11 +113,7 @@ def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
     for outcome, name in {(attempt.outcome, attempt.name) for attempt in attempts}:
         keys |= {kind_key(outcome, None), kind_key(None, name), kind_key(outcome, name)}
     keys |= {parent_key(attempt.parent_id) for attempt in attempts if attempt.parent_id}
-    detailed_attempts = [
-        attempt
-        for attempt in attempts
-        if attempt.error or attempt.fields or attempt.payload or attempt.log or attempt.step or attempt.timeline
-    ]
+    detailed_attempts = [attempt for attempt in attempts if attempt.has_details]
     if detailed_attempts:
         keys.add(DETAILS)
         keys |= {
