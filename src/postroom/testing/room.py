@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, overload
 
 from msgspec import Struct
 
@@ -68,13 +68,18 @@ class LiveOutcome(Struct, frozen=True):
     reason: str
 
 
+class _PublishedEvent(NamedTuple):
+    queue: str
+    message: Message
+
+
 class PostroomFixture:
     """The type of the pytest fixture ``postroom``, as in ``def test_invite(postroom: PostroomFixture)``. It has the
     methods of ``PostroomMixin``. Its queues are empty at the start of a test, and deleted at its end."""
 
     def __init__(self, broker: MemoryBroker, transaction: TestTransaction | ClassTransaction) -> None:
         self._broker = broker
-        self._published: list[tuple[str, Message]] = []  # each with its queue
+        self._published: list[_PublishedEvent] = []
         self._live: list[LiveEvent] = []
         self._outcomes: list[LiveOutcome] = []
         self._revoked: list[str] = []
@@ -122,10 +127,10 @@ class PostroomFixture:
         definition: Any = getattr(queue, registry.DEFINITION, None)
         if hasattr(definition, "calls_among"):
             self._commit()
-            return list(definition.calls_among((name, message.body) for name, message in self._published))
+            return list(definition.calls_among((event.queue, event.message.body) for event in self._published))
         route = registry.find_route(queue)
         self._commit()
-        messages = [message for name, message in self._published if name == route.name]
+        messages = [event.message for event in self._published if event.queue == route.name]
         return [route.decode(message) for message in messages if route.job in ("", name_of(message.headers))]
 
     def live_events(self) -> list[LiveEvent]:
@@ -274,7 +279,9 @@ class PostroomFixture:
         elif queue == REVOKED:
             self._revoked += [user for message in messages if isinstance(user := parse(message.body), str)]
         elif queue != CONTROLS:  # the events that resume a flow are Postroom's own
-            self._published += [(queue, message) for message in messages if RUNNER not in message.headers]
+            self._published += [
+                _PublishedEvent(queue, message) for message in messages if RUNNER not in message.headers
+            ]
 
     def _close(self) -> None:
         try:

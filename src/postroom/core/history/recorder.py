@@ -26,7 +26,7 @@ from .attempt import LogLine, RecordedAttempt, storable
 from .details import MAX_ID_CALL_BYTES, NO_DETAILS, DetailRule, call_headers
 from .log_tail import latest_lines
 from .store import HistoryStore
-from .writer import CLOSED, PENDING, AttemptBuffer, HistoryWriter
+from .writer import AttemptBuffer, HistoryWriter, OwnGapState
 
 log = logging.getLogger("postroom")
 
@@ -57,6 +57,11 @@ class RecordOptions(Struct, frozen=True):
 _DEFAULT_OPTIONS: Final = RecordOptions()
 
 
+class _Annotation(Struct):
+    event: Delivery
+    report: StepReport
+
+
 class HistoryRecorder:
     """Writes attempts to ``store`` about once a second. What does not fit into its buffers is lost, and stored as a
     gap.
@@ -72,7 +77,7 @@ class HistoryRecorder:
         self._host = storable(socket.gethostname())
         self._pid = os.getpid()
         self._lines: dict[tuple[str, str], list[LogLine]] = {}
-        self._annotation: tuple[Delivery, StepReport] | None = None
+        self._annotation: _Annotation | None = None
         self._buffer = AttemptBuffer()
         self._writer = HistoryWriter(store, self._buffer, lambda: self.queues, self._read_payload)
         self._warn_at = 0.0
@@ -128,10 +133,11 @@ class HistoryRecorder:
                 attempt.headers = headers
                 size += len(message.body)
             attempts.append(attempt)
-        annotated, report = self._annotation or (None, None)
+        annotation = self._annotation
         self._annotation = None
-        if report is not None and annotated is events[0]:
+        if annotation is not None and annotation.event is events[0]:
             attempt = attempts[0]
+            report = annotation.report
             attempt.step = report.step
             attempt.ending = report.ending
             attempt.timeline = report.timeline
@@ -145,7 +151,7 @@ class HistoryRecorder:
 
     def annotate(self, event: Delivery, report: StepReport) -> None:
         """Adds a handler's report to the attempt of this event, which must be the next that is recorded."""
-        self._annotation = event, report
+        self._annotation = _Annotation(event, report)
 
     def logged(self, queue: str, event_id: str, lines: list[LogLine]) -> None:
         """Keeps the latest log lines of a running event until its attempt is recorded. Beyond ``MAX_LOGGING`` events,
@@ -177,13 +183,13 @@ class HistoryRecorder:
         failures = 0
         while True:
             if self._stopping:
-                self._try(partial(self._writer.pack, CLOSED))
+                self._try(partial(self._writer.pack, OwnGapState.CLOSED))
                 self._try(self._writer.write)
                 return
             now = time.monotonic()
             if self._buffer.has_news or now >= idle_until:
                 idle_until = now + IDLE_INTERVAL
-                self._try(partial(self._writer.pack, PENDING))
+                self._try(partial(self._writer.pack, OwnGapState.PENDING))
             if now >= retry_at:
                 has_written = self._try(self._writer.write)
                 if has_written:

@@ -4,6 +4,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from enum import Enum
 from typing import Final
 
 from msgspec import Struct
@@ -19,10 +20,6 @@ log = logging.getLogger("postroom")
 MAX_BUFFERED: Final = 64_000_000  # bytes of attempts that are not yet packed
 MAX_UNWRITTEN: Final = 16_000_000  # bytes of segments that are kept while the store is unavailable
 _WRITE_BYTES: Final = 500  # about what a pending write takes in memory, besides its segments
-
-PENDING: Final = "pending"
-CLOSED: Final = ""
-"""The ``kind`` of a consumer's own gap while it runs, and after its last write."""
 
 
 class AttemptBuffer:
@@ -63,6 +60,13 @@ class AttemptBuffer:
         return count
 
 
+class OwnGapState(Enum):
+    """The values are stored as the ``kind`` of a consumer's own gap."""
+
+    PENDING = "pending"
+    CLOSED = ""
+
+
 class Gaps:
     """The gaps of one consumer. Each write moves its own gap, which begins where its written attempts end, and
     remains if the consumer is killed. ``lost`` covers the attempts that are lost, until that gap is stored."""
@@ -74,8 +78,8 @@ class Gaps:
         self._began = self.packed_until = time.time()
         self._written_until = 0.0
 
-    def advance(self, now: float, write_count: int, kind: str) -> list[GapRow]:
-        """Moves the own gap to ``now``, and returns it as it is after each write. ``kind`` applies to the last."""
+    def advance(self, now: float, write_count: int, state: OwnGapState) -> list[GapRow]:
+        """Moves the own gap to ``now``, and returns it as it is after each write. ``state`` applies to the last."""
         since = self.packed_until
         queues = " ".join(self._queues())
         own_gaps = []
@@ -83,8 +87,8 @@ class Gaps:
         # millisecond, which leaves the gap open for the attempts that are still unwritten.
         for number in range(1, write_count):
             gap_start = since + (min(now, since + 0.001) - since) * number / write_count
-            own_gaps.append(GapRow(self._id, gap_start, now, PENDING, queues))
-        own_gaps.append(GapRow(self._id, now, now, kind, queues))
+            own_gaps.append(GapRow(self._id, gap_start, now, OwnGapState.PENDING.value, queues))
+        own_gaps.append(GapRow(self._id, now, now, state.value, queues))
         self.packed_until = now
         return own_gaps
 
@@ -138,8 +142,8 @@ class HistoryWriter:
         self._gaps = Gaps(queues)
         self._unwritten: deque[_PendingWrite] = deque()
 
-    def pack(self, kind: str) -> None:
-        """Packs the buffered attempts into pending writes, after which the consumer's own gap has this ``kind``.
+    def pack(self, state: OwnGapState) -> None:
+        """Packs the buffered attempts into pending writes, after which the consumer's own gap has this ``state``.
         Drops the oldest writes beyond ``MAX_UNWRITTEN``, and records all losses as a gap."""
         since = self._gaps.packed_until
         refusals = self._buffer.take_refusals()
@@ -156,7 +160,7 @@ class HistoryWriter:
             segments = []
             self._gaps.record_loss(since, now, repr(error))
         groups = self._group(segments)
-        own_gaps = self._gaps.advance(now, len(groups), kind)
+        own_gaps = self._gaps.advance(now, len(groups), state)
         self._unwritten.extend(map(_PendingWrite, groups, own_gaps))
         excess = sum(_WRITE_BYTES + write.size for write in self._unwritten) - MAX_UNWRITTEN
         while excess > 0:
@@ -194,7 +198,7 @@ class HistoryWriter:
                 self._gaps.lost = None
             has_lost_writes = self._gaps.note_write(own_gap, stored_until)
             if has_lost_writes:
-                self.pack(own_gap.kind)
+                self.pack(OwnGapState(own_gap.kind))
             self.bytes_since_maintenance += write.size
             if self.bytes_since_maintenance > self._store.options.size // 20:  # 5% of the history is new
                 self.maintain()

@@ -6,7 +6,7 @@ from textwrap import dedent
 from typing import Any, Final
 
 from django.http import HttpRequest, HttpResponse
-from msgspec import structs
+from msgspec import Struct, structs
 
 from postroom.base.formatting import UNKNOWN, format_megabytes, format_names, format_progress, format_rate
 from postroom.base.policy.checks import long_running_threshold
@@ -37,6 +37,17 @@ _FORMER_BADGES: Final = {
     None: StatusBadge("neutral", "gone"),
 }
 """The badge of a former consumer, by ``Sighting.stopped``."""
+
+
+class _ReportedEvent(Struct, frozen=True):
+    """A running event with the report of the consumer that runs it."""
+
+    running: RunningEventReport
+    report: ConsumerReport
+
+    @property
+    def is_late(self) -> bool:
+        return self.running.seconds > long_running_threshold(self.running.limit, self.report.mean)
 
 
 @page()
@@ -105,14 +116,11 @@ def build_failure_rows(metrics: MetricsReader, queues: Sequence[str]) -> list[di
 def build_running_context(queues: Sequence[ListedQueue], user: Any, limit: int) -> dict[str, Any]:
     """Returns the template context with up to ``limit`` rows for running events, and their total number. Those that
     run for too long come first, and then the longest."""
-    events = [(running, report) for report in _collect_reports(queues) for running in report.running]
-    events.sort(key=lambda event: (not _is_late(*event), -event[0].seconds))
-    rows = [_build_running_row(running, report, user) for running, report in events[:limit]]
-    return {"running": rows, "running_count": len(events)}
-
-
-def _is_late(running: RunningEventReport, report: ConsumerReport) -> bool:
-    return running.seconds > long_running_threshold(running.limit, report.mean)
+    events: list[_ReportedEvent] = []
+    for report in _collect_reports(queues):
+        events.extend(_ReportedEvent(running, report) for running in report.running)
+    events.sort(key=lambda event: (not event.is_late, -event.running.seconds))
+    return {"running": [_build_running_row(event, user) for event in events[:limit]], "running_count": len(events)}
 
 
 def build_progress_context(progress: Progress | None, *, with_payload: bool) -> dict[str, Any]:
@@ -131,7 +139,10 @@ def get_consumer_names(queues: Sequence[ListedQueue]) -> set[str]:
 
 
 def _collect_reports(queues: Sequence[ListedQueue]) -> list[ConsumerReport]:
-    return [report for state in queues for report in state.reports]
+    reports = []
+    for state in queues:
+        reports.extend(state.reports)
+    return reports
 
 
 def _build_consumer_row(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
@@ -224,17 +235,22 @@ def _build_former_row(sighting: Sighting) -> dict[str, Any]:
     return {"sighting": sighting, "badge": _FORMER_BADGES[sighting.stopped], "queues": format_names(sorted(queues))}
 
 
-def _build_running_row(running: RunningEventReport, report: ConsumerReport, user: Any) -> dict[str, Any]:
+def _build_running_row(event: _ReportedEvent, user: Any) -> dict[str, Any]:
     """Describes a running event. Its payload, progress text and stack need the permission to see payloads."""
+    running = event.running
+    report = event.report
     with_payload = may_see_payloads(user, report.queue)
     body = report.payloads.get(running.event, "").encode()
     host, _ = _split_consumer_name(report.consumer)
     return {
         "queue": report.queue,
-        "running": running,
+        "event": running.event,
         "call": describe_call(report.queue, running.name, body, with_payload=with_payload),
         "host": host,
-        "is_late": _is_late(running, report),
+        "executor": running.executor,
+        "seconds": running.seconds,
+        "limit": running.limit,
+        "is_late": event.is_late,
         **build_progress_context(running.progress, with_payload=with_payload),
         "stack": safe_lines(dedent(running.stack).rstrip()) if with_payload else "",
         "may_stop": may_change(user, report.queue),

@@ -173,7 +173,13 @@ def _build_attempt_rows(story: EventStory, *, with_payload: bool, with_replies: 
     rows = []
     for attempt in story.listed_attempts:
         row = {
-            "attempt": attempt,
+            "attempt": attempt.attempt,
+            "outcome": attempt.outcome,
+            "started": attempt.started,
+            "seconds": attempt.seconds,
+            "host": attempt.host,
+            "release": attempt.release,
+            "step": attempt.step,
             "error": format_error(extract_exception(attempt.error, attempt.step), with_payload=with_payload),
             "reply": safe(attempt.reply) if with_replies else "",
             "traceback": "",

@@ -2,9 +2,8 @@
 
 Each statement is a transaction of its own. A chord has these rows:
 
-- Its own row says cheaply whether the header may have ended. The parts are counted only then, which keeps the cost
-  linear. ``source`` is the initial number of header tasks. ``state`` counts the calls of ``add_part``, less the tasks
-  that were added later. A task that is delivered again counts twice, so that counter can be too high.
+- Its own row stores a ``_HeaderProgress``, which says cheaply whether the header may have ended. The parts are
+  counted only then, which keeps the cost linear.
 - Each header task that has ended has a *part*, which stores its result.
 - Each task that was added to the header later has a row, and so does the shape of a nested header.
 - The body and the failure each have a *claim*. Only the task that has inserted a claim acts on it.
@@ -19,7 +18,7 @@ from msgspec import Struct
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 
 from . import celery_rows
-from .results import DEFAULT_RETENTION, OF_EVENT, OWN
+from .results import DEFAULT_RETENTION, IS_OWN
 
 # The values of the column ``step``. A task's id follows the first two.
 _PART: Final = "part "
@@ -38,21 +37,25 @@ _FAILED: Final = 3
 _NO_INDEX: Final = 2**62
 """The ``item`` of a part whose task has no index in the header. It sorts last."""
 
-_ROW: Final = f"{OF_EVENT} AND step = %s AND item = %s"
+_ROWS: Final = "queue = %s AND event = %s"
+_OWN: Final = f"{_ROWS} AND {IS_OWN}"
+_ROW: Final = f"{_ROWS} AND step = %s AND item = %s"
 _IS_PART: Final = f"substr(step, 1, {_KIND_LENGTH}) = '{_PART}'"
-_ADD_TO_COUNTER: Final = f"UPDATE results SET state = state + %s, expires = %s WHERE {OWN}"  # noqa: S608
-_SET_SIZE: Final = f"UPDATE results SET source = %s, expires = %s WHERE {OWN}"  # noqa: S608
-_READ_OWN: Final = f"SELECT state, source FROM results WHERE {OWN}"  # noqa: S608
-_READ_ROW: Final = f"SELECT state, source, body FROM results WHERE {_ROW}"  # noqa: S608
+_ADD_TO_COUNTER: Final = f"UPDATE results SET state = state + %s, expires = %s WHERE {_OWN}"  # noqa: S608
+_SET_SIZE: Final = f"UPDATE results SET source = %s, expires = %s WHERE {_OWN}"  # noqa: S608
+_READ_PROGRESS: Final = f"SELECT state, source FROM results WHERE {_OWN}"  # noqa: S608
+_READ_TOKEN: Final = f"SELECT source FROM results WHERE {_OWN}"  # noqa: S608
+_READ_SHAPE: Final = f"SELECT body FROM results WHERE {_ROW}"  # noqa: S608
+_READ_CLAIM: Final = f"SELECT state, source, body FROM results WHERE {_ROW}"  # noqa: S608
 _FINISH: Final = f"UPDATE results SET state = {_DONE}, body = %s WHERE {_ROW} AND state <> {_DONE}"  # noqa: S608
 _HAS_FINISHED_CLAIM: Final = f"""
-SELECT 1 FROM results WHERE {OF_EVENT} AND step IN ('{_BODY}', '{_FAILURE}') AND state = {_DONE}
+SELECT 1 FROM results WHERE {_ROWS} AND step IN ('{_BODY}', '{_FAILURE}') AND state = {_DONE}
 """  # noqa: S608
 _COUNT_ROWS: Final = f"""
-SELECT substr(step, 1, {_KIND_LENGTH}), state, COUNT(*) FROM results WHERE {OF_EVENT} GROUP BY 1, 2
+SELECT substr(step, 1, {_KIND_LENGTH}), state, COUNT(*) FROM results WHERE {_ROWS} GROUP BY 1, 2
 """  # noqa: S608
-_READ_PARTS: Final = f"SELECT body FROM results WHERE {OF_EVENT} AND {_IS_PART} ORDER BY item, at"  # noqa: S608
-_FORGET_PARTS: Final = f"DELETE FROM results WHERE {OF_EVENT} AND {_IS_PART}"  # noqa: S608
+_READ_PARTS: Final = f"SELECT body FROM results WHERE {_ROWS} AND {_IS_PART} ORDER BY item, at"  # noqa: S608
+_FORGET_PARTS: Final = f"DELETE FROM results WHERE {_ROWS} AND {_IS_PART}"  # noqa: S608
 
 
 class ChordClaim(Enum):
@@ -69,6 +72,28 @@ class EndedHeader(Struct, frozen=True):
     has_failures: bool
 
 
+class _HeaderProgress(Struct, frozen=True):
+    """The contents of a chord's own row.
+
+    Attributes:
+        initial_size: The number of header tasks, without those that were added later. The column ``source`` has it.
+        counter: The number of calls of ``add_part``, less the number of added tasks. A task that is delivered again
+            counts twice, so the counter can be too high. The column ``state`` has it.
+    """
+
+    initial_size: int
+    counter: int
+
+
+class _RowCounts(Struct, frozen=True):
+    """The exact numbers of a chord's rows."""
+
+    added_tasks: int
+    successes: int
+    failures: int
+    is_body_published: bool
+
+
 def task_of_part(step: str) -> str:
     """Returns the id of the task whose result a row with this ``step`` has, or an empty string if it is no part."""
     if not step.startswith(_PART):
@@ -81,8 +106,8 @@ def start_body(claim_id: str, task_id: str, token: str) -> bool:
     event = celery_rows.shorten_key(f"chord-body-{claim_id}-{task_id}")
     if celery_rows.insert(event, source=token, expires=celery_rows.expiry(DEFAULT_RETENTION)):
         return True
-    token_rows = celery_rows.select(_READ_OWN, CELERY_RESULTS, event)
-    return all(first_token == token for _, first_token in token_rows)
+    token_rows = celery_rows.select(_READ_TOKEN, CELERY_RESULTS, event)
+    return all(first_token == token for (first_token,) in token_rows)
 
 
 class ChordRows:
@@ -105,9 +130,11 @@ class ChordRows:
 
     def shape(self) -> bytes | None:
         """Returns what ``set_shape`` has stored, or None if the header is not nested."""
-        for _, _, shape in celery_rows.select(_READ_ROW, *self._key, _SHAPE, 0):
-            return bytes(shape)
-        return None
+        shape_rows = celery_rows.select(_READ_SHAPE, *self._key, _SHAPE, 0)
+        if not shape_rows:
+            return None
+        ((shape,),) = shape_rows
+        return bytes(shape)
 
     def set_size(self, size: int) -> None:
         """Stores the number of tasks with which the header begins."""
@@ -132,16 +159,14 @@ class ChordRows:
 
     def ended_header(self) -> EndedHeader | None:
         """Returns the header if all its tasks have ended and the body has not been published."""
-        own_rows = celery_rows.select(_READ_OWN, *self._key)
-        counter, initial_size = own_rows[0] if own_rows else (0, "")
-        if not initial_size or counter < int(initial_size):
+        progress = self._read_progress()
+        if progress is None or progress.counter < progress.initial_size:
             return None
-        counts = {(kind, state): count for kind, state, count in celery_rows.select(_COUNT_ROWS, *self._key)}
-        size = int(initial_size) + counts.get((_ADDED[:_KIND_LENGTH], _OPEN), 0)
-        failures = counts.get((_PART, _FAILED), 0)
-        if counts.get((_PART, _DONE), 0) + failures < size or (_BODY, _DONE) in counts:
+        counts = self._count_rows()
+        size = progress.initial_size + counts.added_tasks
+        if counts.successes + counts.failures < size or counts.is_body_published:
             return None
-        return EndedHeader(size=size, has_failures=failures > 0)
+        return EndedHeader(size=size, has_failures=counts.failures > 0)
 
     def parts(self) -> list[bytes]:
         """Returns the parts in the order of the header."""
@@ -153,7 +178,7 @@ class ChordRows:
         claim_id = uuid.uuid4().hex
         if celery_rows.insert(self._event, claim.value, state=_OPEN, source=claimant, body=claim_id.encode()):
             return claim_id
-        for state, stored_claimant, stored_id in celery_rows.select(_READ_ROW, *self._key, claim.value, 0):
+        for state, stored_claimant, stored_id in celery_rows.select(_READ_CLAIM, *self._key, claim.value, 0):
             if state == _OPEN and stored_claimant == claimant:  # The same task has been delivered again.
                 return bytes(stored_id).decode()
         return None
@@ -163,6 +188,25 @@ class ChordRows:
         celery_rows.change(_FINISH, b"", *self._key, claim.value, 0)
         if claim is ChordClaim.BODY:
             celery_rows.change(_FORGET_PARTS, *self._key)
+
+    def _read_progress(self) -> _HeaderProgress | None:
+        """Returns the chord's own row, or None if the size of the header is not known yet."""
+        own_rows = celery_rows.select(_READ_PROGRESS, *self._key)
+        if not own_rows:
+            return None
+        ((state, source),) = own_rows
+        if not source:
+            return None
+        return _HeaderProgress(initial_size=int(source), counter=state)
+
+    def _count_rows(self) -> _RowCounts:
+        counts = {(kind, state): count for kind, state, count in celery_rows.select(_COUNT_ROWS, *self._key)}
+        return _RowCounts(
+            added_tasks=counts.get((_ADDED[:_KIND_LENGTH], _OPEN), 0),
+            successes=counts.get((_PART, _DONE), 0),
+            failures=counts.get((_PART, _FAILED), 0),
+            is_body_published=(_BODY, _DONE) in counts,
+        )
 
     def _touch(self) -> None:
         """Makes sure that the chord has its own row, so that the other rows expire with it."""

@@ -41,16 +41,35 @@ def decode_outcome(queue: str, row: ResultRow) -> StoredOutcome | None:
     assignment = find_assignment(queue)
     is_declared_flow = assignment is not None and assignment.role is QueueRole.FLOW
     kind = classify_row(queue, row, is_declared_flow=is_declared_flow)
-    if kind not in (RowKind.FLOW, RowKind.RESULT):
-        return None
-    is_flow = kind is RowKind.FLOW
-    if row.state == ResultState.DONE:  # A flow that is done has the same state.
-        problem = row.source if read_note(row.source, row.body).problem else ""
-        return StoredOutcome(row, is_flow=is_flow, outcome=Outcome.SUCCEEDED, error=problem)
-    if not is_flow:
-        outcome = _OUTCOMES_BY_SOURCE.get(row.source, Outcome.FAILED)
-        reason = msgspec.json.decode(row.body)
-        return StoredOutcome(row, is_flow=False, outcome=outcome, error=reason if isinstance(reason, str) else "")
+    if kind is RowKind.FLOW:
+        return _decode_flow_outcome(row)
+    if kind is RowKind.RESULT:
+        return _decode_job_outcome(row)
+    return None
+
+
+def _decode_flow_outcome(row: ResultRow) -> StoredOutcome:
+    if row.state == FlowState.DONE:
+        return StoredOutcome(row, is_flow=True, outcome=Outcome.SUCCEEDED, error=_read_storage_problem(row))
     if row.state == FlowState.CANCELLED:
         return StoredOutcome(row, is_flow=True, outcome=Outcome.CANCELLED, error="it was cancelled or dropped")
-    return StoredOutcome(row, is_flow=True, outcome=Outcome.FAILED if row.state == FlowState.DEAD else None)
+    if row.state == FlowState.DEAD:
+        return StoredOutcome(row, is_flow=True, outcome=Outcome.FAILED)
+    return StoredOutcome(row, is_flow=True, outcome=None)
+
+
+def _decode_job_outcome(row: ResultRow) -> StoredOutcome:
+    if row.state == ResultState.DONE:
+        return StoredOutcome(row, is_flow=False, outcome=Outcome.SUCCEEDED, error=_read_storage_problem(row))
+    outcome = _OUTCOMES_BY_SOURCE.get(row.source, Outcome.FAILED)
+    reason = msgspec.json.decode(row.body)
+    if not isinstance(reason, str):
+        reason = ""
+    return StoredOutcome(row, is_flow=False, outcome=outcome, error=reason)
+
+
+def _read_storage_problem(row: ResultRow) -> str:
+    """Returns why the result of a successful event was not kept, or an empty string if it was."""
+    if read_note(row.source, row.body).problem:
+        return row.source
+    return ""

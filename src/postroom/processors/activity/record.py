@@ -5,7 +5,7 @@ broker is unavailable, views are buffered up to a limit."""
 
 import time
 from collections import deque
-from typing import Any
+from typing import Any, NamedTuple
 
 from postroom.processors.publisher import BackgroundPublisher
 from postroom.processors.users import id_of
@@ -23,6 +23,27 @@ _PAGE_WIDTH = 200
 _CLIENT_WIDTH = 50
 
 
+class _View(NamedTuple):
+    """One page view. ``user`` is the user's id, or "" if nobody is signed in."""
+
+    user: str
+    page: str
+    client: str
+    viewed_at: float
+
+
+class _ViewGroup(NamedTuple):
+    """What views must have in common to be counted in one total.
+
+    A total keeps only the time of its last view. Grouping by minute preserves when a user was active, even if the
+    views were buffered for a long time."""
+
+    minute: int
+    user: str
+    page: str
+    client: str
+
+
 class _ViewRecorder(BackgroundPublisher[list[Views]]):
     """Buffers page views, and publishes them aggregated by minute, user, page and client."""
 
@@ -32,7 +53,7 @@ class _ViewRecorder(BackgroundPublisher[list[Views]]):
 
     def reset(self) -> None:
         super().reset()
-        self._waiting: deque[Views] = deque(maxlen=MAX_BUFFERED)
+        self._waiting: deque[_View] = deque(maxlen=MAX_BUFFERED)
 
     def add(self, page: str, user: Any = None, client: str = "") -> None:
         """Records a page view. The middleware calls this for HTML pages; call it yourself for other screens, such as
@@ -43,23 +64,22 @@ class _ViewRecorder(BackgroundPublisher[list[Views]]):
         type of client, such as ``phone``."""
         is_anonymous = getattr(user, "pk", user) is None  # true of None, and of AnonymousUser, whose pk is None
         user_id = "" if is_anonymous else id_of(user)
-        view = Views(user_id[:_USER_WIDTH], page[:_PAGE_WIDTH], client[:_CLIENT_WIDTH], count=1, last=time.time())
-        self._waiting.append(view)
+        self._waiting.append(_View(user_id[:_USER_WIDTH], page[:_PAGE_WIDTH], client[:_CLIENT_WIDTH], time.time()))
         self.start()
 
     def take(self) -> list[list[Views]]:
         """Removes the buffered views, and returns their totals, split into one list for each event."""
-        by_group: dict[tuple[int, str, str, str], Views] = {}
+        by_group: dict[_ViewGroup, Views] = {}
         # Requests keep appending, so this takes only as many views as there are now.
         for _ in range(len(self._waiting)):
-            view = self._waiting.popleft()
-            # A total keeps only the time of its last view. Grouping by minute preserves when a user was active, even
-            # if the views were buffered for a long time.
-            minute = int(view.last // 60)
-            total = by_group.setdefault((minute, view.user, view.page, view.client), view)
-            if total is not view:
-                total.count += 1
-                total.last = max(total.last, view.last)
+            user, page, client, viewed_at = self._waiting.popleft()
+            minute = int(viewed_at // 60)
+            group = _ViewGroup(minute, user, page, client)
+            if group not in by_group:
+                by_group[group] = Views(user, page, client, count=0, last=viewed_at)
+            total = by_group[group]
+            total.count += 1
+            total.last = max(total.last, viewed_at)
         totals = list(by_group.values())
         return [totals[start : start + MAX_PER_EVENT] for start in range(0, len(totals), MAX_PER_EVENT)]
 

@@ -33,6 +33,27 @@ class MeasuredQuery(Struct, gc=False):
     line: str = ""
 
 
+class _BufferedQuery(Struct):
+    """A query that waits to be published, with the page and the user that made it."""
+
+    query: MeasuredQuery
+    page: str
+    user: str
+
+    def report(self) -> SlowQueryReport:
+        """Returns the payload for this query, without the values in its SQL."""
+        query = self.query
+        return SlowQueryReport(
+            sql=shape_of(query.sql, query.vendor),
+            times=query.times,
+            seconds=query.seconds,
+            at=query.at,
+            page=self.page,
+            user=self.user,
+            line=query.line,
+        )
+
+
 class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
     """Buffers slow queries, and publishes them with their values removed."""
 
@@ -42,7 +63,7 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
 
     def reset(self) -> None:
         super().reset()
-        self._waiting: deque[tuple[MeasuredQuery, str, str]] = deque()  # with the page and the user
+        self._waiting: deque[_BufferedQuery] = deque()
         self._lost = 0
         self._lock = threading.RLock()  # a signal handler may make a slow query while its thread has the lock
 
@@ -50,7 +71,7 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
         """Buffers queries, with the page and user that made them. Those that do not fit are counted as lost."""
         for query in queries:
             if len(self._waiting) < MAX_BUFFERED:
-                self._waiting.append((query, page, user))
+                self._waiting.append(_BufferedQuery(query, page, user))
             else:
                 self.add_lost(1)
         self.start()
@@ -67,11 +88,8 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
             log.warning(
                 "%d slow queries are not shown: there were too many at the same time. No action is needed", lost
             )
-        reports = []
-        for _ in range(len(self._waiting)):
-            query, page, user = self._waiting.popleft()
-            shape = shape_of(query.sql, query.vendor)
-            reports.append(SlowQueryReport(shape, query.times, query.seconds, query.at, page, user, query.line))
+        waiting = [self._waiting.popleft() for _ in range(len(self._waiting))]
+        reports = [buffered.report() for buffered in waiting]
         return [reports[start : start + MAX_PER_EVENT] for start in range(0, len(reports), MAX_PER_EVENT)]
 
 
