@@ -13,12 +13,11 @@ has removed it from ``_idle``.
 import atexit
 import os
 import re
-import select
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
@@ -36,6 +35,23 @@ MAX_UNWANTED: Final = 4  # idle connections to other databases that may stay whe
 
 # What DISCARD ALL does not undo: the seed of random(), and that a custom setting such as app.tenant exists.
 _SURVIVES_RESET: Final = re.compile(r"""set(?:seed|_config\s*\((?!\s*'\w+')|\s+(?:session\s+|local\s+)?[\w"]+\.)""")
+
+
+class ReusableConnection(Protocol):
+    """A connection of one driver. ``connection`` is the object that Django uses, or has used last."""
+
+    connection: Any
+
+    def reset(self, time_zone: str | None) -> bool:
+        """Ends the use of ``connection`` and resets its session. Returns False if it must be closed instead."""
+
+    def reopen(self, ping: bool) -> bool:
+        """Prepares ``connection`` for its next use, as if it were new; with ``ping``, after a round trip to the
+        server. Returns False if it is broken, or the reset has failed."""
+
+    def fileno(self) -> int: ...
+
+    def close(self) -> None: ...
 
 
 class ParkedConnection(ABC):
@@ -57,33 +73,6 @@ class ParkedConnection(ABC):
     @abstractmethod
     def abandon(self) -> None:
         """Gives it up in a forked child, without ending the parent's session."""
-
-
-class ReusableConnection(ParkedConnection):
-    """A connection whose session is reset between events. Each driver has a subclass. ``connection`` is the object
-    that Django uses, or has used last."""
-
-    def __init__(self, connection: Any, alias: str, parameters: dict[str, Any]) -> None:
-        super().__init__(alias, parameters)
-        self.connection = connection
-        self.expires = self.since + MAX_AGE
-        self._socket: int = connection.fileno()
-        self._poll = select.poll()
-        self._poll.register(self._socket, select.POLLIN)
-
-    @abstractmethod
-    def reset(self, time_zone: str | None) -> bool:
-        """Ends the use of ``connection`` and resets its session. Returns False if it must be closed instead."""
-
-    @abstractmethod
-    def reopen(self, ping: bool) -> bool:
-        """Prepares ``connection`` for its next use, as if it were new; with ``ping``, after a round trip to the
-        server. Returns False if it is broken, or the reset has failed."""
-
-    def abandon(self) -> None:
-        """Closes the socket without telling the server. The drivers never end another process's session."""
-        with suppress(OSError):
-            os.close(self._socket)
 
 
 P = TypeVar("P", bound=ParkedConnection)
@@ -117,7 +106,7 @@ def release(database: Any, succeeded: bool) -> None:
     driver.in_use = None
     if (
         not succeeded  # the connection may be the cause, as after a failover
-        or kept.connection is not database.connection
+        or kept.reusable.connection is not database.connection
         or database.in_atomic_block
         or database.settings_dict["CONN_MAX_AGE"] != 0
         or database.errors_occurred
@@ -128,13 +117,13 @@ def release(database: Any, succeeded: bool) -> None:
     try:
         database.connection = None
         database.close()  # a backend such as that of django-tenants forgets what it has set
-        reset = kept.reset(database.timezone_name)
+        reset = kept.reusable.reset(database.timezone_name)
     except BaseException:
-        kept.close()
+        kept.reusable.close()
         database.close()
         raise
     if not reset:
-        kept.close()
+        kept.reusable.close()
         return
     park(kept)
 
@@ -172,6 +161,23 @@ def close_idle() -> None:
         _close(kept)
 
 
+class _KeptConnection(ParkedConnection):
+    """A connection whose session is reset between events."""
+
+    def __init__(self, reusable: ReusableConnection, alias: str, parameters: dict[str, Any]) -> None:
+        super().__init__(alias, parameters)
+        self.reusable = reusable
+        self.expires = self.since + MAX_AGE
+
+    def close(self) -> None:
+        self.reusable.close()
+
+    def abandon(self) -> None:
+        """Closes the socket without telling the server. The drivers never end another process's session."""
+        with suppress(OSError):
+            os.close(self.reusable.fileno())
+
+
 _idle: list[ParkedConnection] = []
 """The oldest first. The newest is used first, so that those that are not needed expire."""
 
@@ -183,7 +189,7 @@ class _DriverProxy:
     """Stands for the module psycopg or psycopg2 in one Django connection."""
 
     def __init__(self, module: Any, alias: str) -> None:
-        self.in_use: ReusableConnection | None = None
+        self.in_use: _KeptConnection | None = None
         self._module = module
         self._alias = alias
         self._refused: dict[str, Any] | None = None  # the latest parameters whose connection cannot be reused
@@ -198,12 +204,13 @@ class _DriverProxy:
         kept = _take(self._alias, parameters)
         if kept is None:
             connection = self._module.connect(**parameters)
-            kept = _reusable(self._module, connection, self._alias, parameters)
-            if kept is None:
+            reusable = _reusable(self._module, connection)
+            if reusable is None:
                 self._refused = parameters
                 return connection
+            kept = _KeptConnection(reusable, self._alias, parameters)
         self.in_use = kept
-        return kept.connection
+        return kept.reusable.connection
 
     def watch(self, execute: Callable[..., Any], sql: object, *arguments: Any) -> Any:
         """Executes a statement, and excludes the connection from reuse if the statement's effect would outlast the
@@ -213,12 +220,12 @@ class _DriverProxy:
         return execute(sql, *arguments)
 
 
-def _take(alias: str, parameters: dict[str, Any]) -> ReusableConnection | None:
+def _take(alias: str, parameters: dict[str, Any]) -> _KeptConnection | None:
     """Claims and reopens the newest idle connection with these parameters. Returns None if it is broken, or if there
     is none; in the latter case it closes an outdated or surplus one to make room."""
-    kept = claim_newest(ReusableConnection, parameters)  # type: ignore[type-abstract]
+    kept = claim_newest(_KeptConnection, parameters)
     if kept is None:
-        idle = [parked for parked in _idle.copy() if isinstance(parked, ReusableConnection)]
+        idle = [parked for parked in _idle.copy() if isinstance(parked, _KeptConnection)]
         # The parameters of an alias change with a tenant or a password.
         outdated = [parked for parked in idle if parked.alias == alias and parked.parameters != parameters]
         if outdated:
@@ -228,14 +235,14 @@ def _take(alias: str, parameters: dict[str, Any]) -> ReusableConnection | None:
         return None
     works = False
     try:
-        works = kept.reopen(ping=time.monotonic() - kept.since > PING_AFTER)
+        works = kept.reusable.reopen(ping=time.monotonic() - kept.since > PING_AFTER)
     finally:
         if not works:
-            kept.close()
+            kept.reusable.close()
     return kept if works else None
 
 
-def _reusable(module: Any, connection: Any, alias: str, parameters: dict[str, Any]) -> ReusableConnection | None:
+def _reusable(module: Any, connection: Any) -> ReusableConnection | None:
     """Wraps a new connection of the driver ``module`` as a ``ReusableConnection``. Returns None for an unknown driver
     or class, and for a connection to a pooler such as PgBouncer, where a reset might reach the session of another
     client."""
@@ -246,7 +253,7 @@ def _reusable(module: Any, connection: Any, alias: str, parameters: dict[str, An
     else:
         return None
     try:
-        wrapper = reusable(connection, alias, parameters)
+        wrapper = reusable(connection)
         return wrapper if wrapper is not None and _is_direct(connection) else None
     except BaseException:
         connection.close()
@@ -308,6 +315,7 @@ def close_idle_for_test_runner(connection: Any, **kwargs: Any) -> None:
 
 
 def _after_fork_in_child() -> None:
+    """Abandons the idle connections that a fork has inherited, and replaces the lock."""
     global _closing
     _closing = new_lock()
     while _idle:

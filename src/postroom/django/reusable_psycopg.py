@@ -4,6 +4,7 @@ Only libpq's connection is kept. Each event gets a new ``psycopg.Connection`` ar
 prepared statements start afresh, and the objects that an earlier event has kept are closed.
 """
 
+import select
 import time
 from contextlib import suppress
 from functools import cache
@@ -16,23 +17,25 @@ from psycopg.pq.abc import PGconn
 
 from postroom.base.databases.drivers import CHECK_CLIENT
 
-from .idle_connections import ReusableConnection
-
 PATIENCE: Final = 1.0  # seconds to wait for the server's answer, before a new connection is opened instead
 
 _OPTIONS: Final = ("cursor_factory", "server_cursor_factory", "row_factory", "prepare_threshold")
 
 
-def reusable(connection: Any, alias: str, parameters: dict[str, Any]) -> ReusableConnection | None:
-    """Wraps a new connection. Returns None if its class is not the known one or libpq has no pipeline mode."""
+def reusable(connection: Any) -> Any:
+    """Returns an ``idle_connections.ReusableConnection`` for this new connection, or None if its class is not the
+    known one or libpq has no pipeline mode."""
     known = type(connection) is psycopg.Connection and hasattr(connection, "_adapters")
-    return _PsycopgConnection(connection, alias, parameters) if known and psycopg.Pipeline.is_supported() else None
+    return _PsycopgConnection(connection) if known and psycopg.Pipeline.is_supported() else None
 
 
-class _PsycopgConnection(ReusableConnection):
-    def __init__(self, connection: Any, alias: str, parameters: dict[str, Any]) -> None:
-        super().__init__(connection, alias, parameters)
-        self._pgconn: PGconn = connection.pgconn
+class _PsycopgConnection:
+    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+        self.connection = connection
+        self._pgconn = connection.pgconn
+        self._socket = connection.fileno()
+        self._poll = select.poll()
+        self._poll.register(self._socket, select.POLLIN)
         self._adapters = AdaptersMap(connection.adapters)
         self._options = {name: getattr(connection, name) for name in _OPTIONS}
         self._autocommit = connection.autocommit
@@ -103,6 +106,9 @@ class _PsycopgConnection(ReusableConnection):
                 if result.status not in (pq.ExecStatus.COMMAND_OK, pq.ExecStatus.TUPLES_OK):
                     return False
         return False
+
+    def fileno(self) -> int:
+        return self._socket
 
     def close(self) -> None:
         with suppress(psycopg.Error):

@@ -1,5 +1,6 @@
 """Reuses a connection of psycopg2. The next event gets the same object, so nothing else may still refer to it."""
 
+import select
 import sys
 from typing import Any
 
@@ -7,18 +8,19 @@ import psycopg2
 
 from postroom.base.databases.drivers import CHECK_CLIENT
 
-from .idle_connections import ReusableConnection
+
+def reusable(connection: Any) -> Any:
+    """Returns an ``idle_connections.ReusableConnection`` for this new connection, or None unless it has psycopg2's
+    own class."""
+    return _Psycopg2Connection(connection) if type(connection) is psycopg2.extensions.connection else None
 
 
-def reusable(connection: Any, alias: str, parameters: dict[str, Any]) -> ReusableConnection | None:
-    """Wraps a new connection. Returns None unless it has psycopg2's own class."""
-    is_known = type(connection) is psycopg2.extensions.connection
-    return _Psycopg2Connection(connection, alias, parameters) if is_known else None
-
-
-class _Psycopg2Connection(ReusableConnection):
-    def __init__(self, connection: Any, alias: str, parameters: dict[str, Any]) -> None:
-        super().__init__(connection, alias, parameters)
+class _Psycopg2Connection:
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self._socket: int = connection.fileno()
+        self._poll = select.poll()
+        self._poll.register(self._socket, select.POLLIN)
         self._cursor_factory = connection.cursor_factory
 
     def reset(self, time_zone: str | None) -> bool:
@@ -58,6 +60,9 @@ class _Psycopg2Connection(ReusableConnection):
         with connection.cursor() as cursor:
             cursor.execute(CHECK_CLIENT)
         connection.autocommit = False
+
+    def fileno(self) -> int:
+        return self._socket
 
     def close(self) -> None:
         self.connection.close()
