@@ -174,7 +174,6 @@ class RabbitMQBroker(Broker):
             raise PublishUnknown(f"{text}; reschedule it again", [message.id for message in messages]) from error
 
     def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
-        """Publishes a request. The future ``reply`` gets the reply, or NoReply if the connection is lost."""
         self._requests.request(queue, message, timeout, reply)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
@@ -194,7 +193,7 @@ class RabbitMQBroker(Broker):
         return streams.RabbitMQStreamReader(stream, streams.moment(age) if start is None else start, self._connect)
 
     def delete_stream(self, stream: str) -> None:
-        self._request(deletion.delete_stream, stream)
+        self._request(lambda connection: connection.call("queue_delete", queue=stream))
 
     def has_queue(self, queue: str) -> bool:
         return self._request(deletion.has_queue, queue)

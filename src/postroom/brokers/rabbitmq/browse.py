@@ -57,15 +57,6 @@ class BrowsedEvent(Struct, gc=False):
         return self.decoded.message
 
     @property
-    def returns(self) -> int:
-        return self.decoded.returns
-
-    @property
-    def named(self) -> bool:
-        """Whether it has an id of its own."""
-        return self.decoded.named
-
-    @property
     def key(self) -> str:
         return self.routing_key.decode(errors="surrogateescape")
 

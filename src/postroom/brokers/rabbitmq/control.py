@@ -190,8 +190,7 @@ async def purge(connection: AMQPConnection, queue: str, on_deleted: DeletedCallb
         is_readable = not consumers or name in (queue, topology.urgent(queue))  # A shard has one active consumer.
         if is_listing and is_readable:
             await visit(connection, name, drop, has_workers=True)
-        async with await connection.channel() as channel:
-            deleted += (await channel.call("queue_purge", queue=name)).message_count
+        deleted += (await connection.call("queue_purge", queue=name)).message_count
     return deleted
 
 

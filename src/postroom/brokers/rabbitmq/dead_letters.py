@@ -118,7 +118,7 @@ async def put_back(
 
 def _identity(event: BrowsedEvent) -> object:
     """Returns a key that an event shares with its dead letter. A generated id differs at each delivery."""
-    return (event.message.id if event.named else ""), event.message.body
+    return (event.message.id if event.decoded.named else ""), event.message.body
 
 
 async def purge(connection: AMQPConnection, queue: str) -> int:
@@ -128,8 +128,7 @@ async def purge(connection: AMQPConnection, queue: str) -> int:
     await topology.counts(connection, dead)
     await lock(connection, dead)
     await readers.wait_for_turn(connection, dead, time.monotonic() + readers.TIMEOUT)
-    async with await connection.channel() as channel:
-        return int((await channel.call("queue_purge", queue=dead)).message_count)
+    return int((await connection.call("queue_purge", queue=dead)).message_count)
 
 
 async def add_dead(connection: AMQPConnection, queue: str, letters: Sequence[Message]) -> None:

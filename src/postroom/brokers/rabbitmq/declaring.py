@@ -136,8 +136,7 @@ async def declare_in_turn(connection: AMQPConnection, stream: Declaration) -> No
     finally:
         if lock in connection.locks and connection.alive:
             connection.locks.remove(lock)
-            async with await connection.channel() as channel:
-                await channel.call("queue_delete", queue=lock)
+            await connection.call("queue_delete", queue=lock)
 
 
 async def take_lock(connection: AMQPConnection, name: str, timeout: float) -> bool:

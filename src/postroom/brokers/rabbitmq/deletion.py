@@ -53,8 +53,3 @@ async def delete_queue(connection: AMQPConnection, queue: str) -> bool:
             connection.on_progress()
         await flush(channel)
     return True
-
-
-async def delete_stream(connection: AMQPConnection, stream: str) -> None:
-    async with await connection.channel() as channel:
-        await channel.call("queue_delete", queue=stream)

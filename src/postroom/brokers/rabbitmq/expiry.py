@@ -14,7 +14,7 @@ from typing import Final
 
 from postroom.errors import BrokerError, SettingsError
 
-from . import delays, deletion, topology
+from . import delays, topology
 from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import QueueBrowser
 from .connecting import ConnectionFactory, log
@@ -59,7 +59,7 @@ async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Coll
     for name in FORMER_NOTES:  # A worker that still uses them creates them again.
         with suppress(NotPermitted):
             if await connection.counts(name) is not None:
-                await deletion.delete_stream(connection, name)
+                await connection.call("queue_delete", queue=name)
 
 
 async def _renew_queue(connection: AMQPConnection, reader: CarefulReader, name: str) -> None:

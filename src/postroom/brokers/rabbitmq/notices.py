@@ -138,10 +138,9 @@ async def listen(
     channel.on_closed = lambda reason: connection.abort(str(reason))
     await channel.call("basic_consume", queue=inbox.queue, no_ack=True, exclusive=True)
     try:
-        async with await connection.channel() as binding:
-            await binding.call(
-                "queue_bind", queue=inbox.queue, exchange=topology.EXCHANGE, routing_key=absences.ROUTING_KEY
-            )
+        await connection.call(
+            "queue_bind", queue=inbox.queue, exchange=topology.EXCHANGE, routing_key=absences.ROUTING_KEY
+        )
     except NotPermitted:
         return False
     return True

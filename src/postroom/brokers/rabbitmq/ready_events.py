@@ -93,7 +93,7 @@ async def _replace_endangered(
     limit."""
     connection = browser.channel.connection
     is_adopted = False
-    if name == topology.queue_of(name) and any(event.returns for event in events):
+    if name == topology.queue_of(name) and any(event.decoded.returns for event in events):
         with suppress(DeclarationConflict):
             is_adopted = bool(await topology.check_queue(connection, name))
     unreplaced = {event.tag: event for event in events}

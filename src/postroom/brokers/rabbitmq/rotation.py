@@ -76,7 +76,7 @@ class CarefulReader:
 
         async def counting(page: list[BrowsedEvent]) -> Sequence[SweepAction]:
             nonlocal returns
-            returns = max(returns, *(event.returns for event in page))
+            returns = max(returns, *(event.decoded.returns for event in page))
             return await judge(page)
 
         try:
@@ -330,7 +330,7 @@ class _Rotation:
         message = event.message
         # Only ``delays.UNROUTABLE`` has an exchange of its own name. Its events need their keys to find their queues.
         key = event.key if self._exchange == self._queue else self._queue
-        if event.named and messages.can_publish_again(event.properties):
+        if event.decoded.named and messages.can_publish_again(event.properties):
             await self._confirms.send(message.id, self._exchange, key, event.properties, message.body)
         else:
             await self._confirms.republish(message, message.headers, self._exchange, key)

@@ -139,6 +139,11 @@ class AMQPConnection:
         else:
             await channel.close()
 
+    async def call(self, name: str, **arguments: Any) -> Any:
+        """Does what ``Channel.call`` does, on a temporary channel."""
+        async with await self.channel() as channel:
+            return await channel.call(name, **arguments)
+
     async def find(self, kind: str, name: str) -> Any:
         """Returns RabbitMQ's reply to a passive declaration, or None if the queue or exchange is missing. ``kind`` is
         "queue" or "exchange". Uses a temporary channel. Raises BrokerError."""
@@ -182,8 +187,7 @@ class AMQPConnection:
             if channel is not self._control:
                 await channel.close()
         while self.locks:
-            async with await self.channel() as channel:
-                await channel.call("queue_delete", queue=self.locks.pop())
+            await self.call("queue_delete", queue=self.locks.pop())
 
     def abort(self, why: str) -> None:
         """Drops the connection without telling the broker. Does nothing while ``close`` is in progress."""
