@@ -33,17 +33,18 @@ class ConsumerQuestions(ABC):
         consumer may answer twice. Returns when ``take`` returns true, when all have answered (if the broker can
         tell), or after ``seconds``. Raises BrokerError."""
 
-    def ask_until(self, question: Question, kind: type) -> list[Answer]:
-        """Sends a question, and returns the answers that arrive until one is of this ``kind``, or until
-        ``ANSWER_TIMEOUT`` has passed. Raises BrokerError."""
-        answers: list[Answer] = []
+    def first_answer(self, question: Question, kind: type[A]) -> A | None:
+        """Sends a question, and returns the first answer of this ``kind``, or None if none arrives within
+        ``ANSWER_TIMEOUT``. Raises BrokerError."""
+        answers: list[A] = []
 
         def take(consumer: str, answer: Answer) -> bool:
-            answers.append(answer)
-            return isinstance(answer, kind)
+            if isinstance(answer, kind):
+                answers.append(answer)
+            return bool(answers)
 
         self.ask(question, ANSWER_TIMEOUT, take)
-        return answers
+        return answers[0] if answers else None
 
     def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[ConsumerReport]:
         """Asks the consumers of the queues in ``expected`` for their handlers' state, and returns the reports that
@@ -68,14 +69,14 @@ class ConsumerQuestions(ABC):
     def look_in_hand(self, queue: str, event_id: str) -> HeldEventReport | None:
         """Returns an event's progress from the consumer that holds it, or None if no consumer reports it within
         ``ANSWER_TIMEOUT``. Raises BrokerError."""
-        return self._first_answer(StatusQuestion(queue, event_id), HeldEventReport)
+        return self.first_answer(StatusQuestion(queue, event_id), HeldEventReport)
 
     def cancel_in_hand(
         self, queue: str, event_id: str, how: CancelMode = CancelMode.ANY, requested_at: float | None = None
     ) -> CancelOutcome:
         """Asks the consumer that holds an event to cancel it. The outcome is ``UNCONFIRMED`` if no consumer reports
         the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
-        is_cancelled = self._first_answer(CancelQuestion(queue, event_id, how, requested_at), bool)
+        is_cancelled = self.first_answer(CancelQuestion(queue, event_id, how, requested_at), bool)
         if is_cancelled is None:
             return CancelOutcome.UNCONFIRMED
         return CancelOutcome.CANCELLED if is_cancelled else CancelOutcome.TOO_LATE
@@ -101,9 +102,3 @@ class ConsumerQuestions(ABC):
     def _discard_held_items(self, queue: str, prefix: str) -> None:
         """Asks all consumers to discard a step's unstarted items, and waits until they have answered."""
         self.ask(CancelQuestion(queue, prefix, CancelMode.ITEMS), ANSWER_TIMEOUT, lambda consumer, answer: False)
-
-    def _first_answer(self, question: Question, kind: type[A]) -> A | None:
-        for answer in self.ask_until(question, kind):
-            if isinstance(answer, kind):
-                return answer
-        return None

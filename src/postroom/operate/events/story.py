@@ -166,10 +166,9 @@ def event_story(
 def ask_for_details(broker: Broker, queue: str, event_id: str) -> HeldEventReport | None:
     """Returns the answer of the consumer that holds an event, or None if none reports it. Raises BrokerError."""
     try:
-        answers = broker.ask_until(DetailsQuestion(queue, event_id), HeldEventReport)
+        return broker.first_answer(DetailsQuestion(queue, event_id), HeldEventReport)
     except MissingQueue:
         return None
-    return next((answer for answer in answers if isinstance(answer, HeldEventReport)), None)
 
 
 def _add_result(story: EventStory, facts: EventFacts) -> None:
