@@ -99,6 +99,12 @@ def test_an_application_that_needs_no_variable_is_not_refused(shop: Project, cod
     shop.ok("deploy", "systemd")
 
 
+def test_the_folder_for_bytecode_is_no_setting(shop: Project, tmp_path: Path) -> None:
+    write_application(shop, "import msgspec")
+    shop.environment["PYTHONPYCACHEPREFIX"] = str(tmp_path / "bytecode")
+    shop.ok("deploy", "systemd")
+
+
 def test_the_env_file_must_agree_with_the_command(shop: Project) -> None:
     words = ("systemd", "--env-file=shop.env")
     assert_refused(shop, "shop.env, which cannot be read", *words)

@@ -172,7 +172,9 @@ class Observer:
         attributes = _attributes(value)
         if attributes is not None and issubclass(kind, ModuleType):  # as after `stripe.api_key = …`
             is_library = _package_of(attributes) not in sys.stdlib_module_names
-            return {name: item for name, item in attributes.items() if is_library and type(item) is str}
+            texts = {name: item for name, item in attributes.items() if is_library and type(item) is str}
+            texts.pop("__cached__", None)  # It follows PYTHONPYCACHEPREFIX, which changes no behaviour.
+            return texts
         if issubclass(kind, type) and not self._is_own(vars(sys.modules[value.__module__])):
             return {}
         return attributes
