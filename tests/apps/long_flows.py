@@ -13,6 +13,8 @@ from .acts import folder, gate, note
 engine = create_engine(f"sqlite:///{folder()}/application.db")
 bind(engine)  # On RabbitMQ, this database has the checkpoints.
 
+TIME_LIMIT = float(os.environ.get("TIME_LIMIT", "300"))
+
 if "PATIENCE" in os.environ:
     lingering.MIN_ROWS = 0
     lingering.PATIENCE_PER_ROW = lingering.MAX_PATIENCE = float(os.environ["PATIENCE"])
@@ -41,7 +43,7 @@ def child(run: Run, name: str) -> str:
     return run.step(mark, name)
 
 
-@flow("plain", timeout=2)
+@flow("plain", timeout=TIME_LIMIT)
 def plain(run: Run, names: list[str]) -> list[str]:
     note("replay", n="plain")
     results = []
@@ -64,7 +66,7 @@ def plain(run: Run, names: list[str]) -> list[str]:
     return results
 
 
-@flow("awaited", timeout=2)
+@flow("awaited", timeout=TIME_LIMIT)
 async def awaited(run: AsyncRun, names: list[str]) -> list[str]:
     note("replay", n="awaited")
     results = []

@@ -42,9 +42,9 @@ def result(site, queue, flow_id):
     return event_status(queue, flow_id).result
 
 
-def start_lingering(site, queue):
+def start_lingering(site, queue, **environment):
     """Returns a worker that runs only the flow, and the id of the flow, which lingers for a job at its gate."""
-    worker = site.consumer("--queue", queue, app=APP, PATIENCE=FOR_EVER)
+    worker = site.consumer("--queue", queue, app=APP, PATIENCE=FOR_EVER, **environment)
     site.consumer("--queue", "remote", app=APP)
     flow_id = getattr(site.app, queue).enqueue(["before", "gated", "after"])
     site.until(lambda: "gated" in site.ns("begin"))
@@ -69,7 +69,7 @@ def test_a_flow_waits_for_jobs_children_and_sleeps_without_a_replay(anywhere, si
 
 @both_kinds
 def test_lingering_does_not_count_towards_the_time_limit(site, queue):
-    _, flow_id = start_lingering(site, queue)
+    _, flow_id = start_lingering(site, queue, TIME_LIMIT="2")
     site.until(lambda: time.monotonic() > site.effects("begin")[-1]["at"] + 3)
     site.open_gate()
     assert result(site, queue, flow_id) == ["before", "gated", "after"]
