@@ -173,7 +173,7 @@ def test_a_cancelled_or_expired_event_has_failed(postroom):
     (lambda: returning(int, 1, keep_results=None), r"job 'make' keeps no result: .* @job\(keep_results=3600\)"),
     (lambda: returning(int, 1, keep_results=None, queue="shared"), "job 'make' keeps no result"),
     (lambda: returning(str, "x" * (1 << 21)), "is done, but its result was not kept"),
-    (lambda: returning(int, "one"), "does not fit the annotation int"),
+    (lambda: returning(int, "one"), "its result was kept only as JSON: .* does not fit the annotation int"),
     (lambda: returning("Unknown", 1), "its return annotation cannot be used: name 'Unknown'"),
 ])  # fmt: skip
 def test_a_result_that_cannot_be_given_says_why(postroom, declare, said):

@@ -342,7 +342,7 @@ def test_a_kept_subclass_is_not_an_error_in_the_status_or_the_log(postroom, capl
     job_id = charge.enqueue()
     assert charge.result(job_id) == Declined(1)
     assert (charge.status(job_id).error, charge.status(job_id).result) == ("", {"order": 1})
-    assert "not kept" not in caplog.text
+    assert "is done, but" not in caplog.text
 
 
 class Commented(Approved, Generic[T]):

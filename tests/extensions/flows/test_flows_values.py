@@ -160,7 +160,7 @@ def test_a_child_flows_list_of_a_union_arrives_without_an_error_in_the_log(postr
         return run.step(child, 0) == [charge(0)]
 
     assert sell.result(sell.enqueue()) is True
-    assert "not kept" not in caplog.text
+    assert "is done, but" not in caplog.text
 
 
 class Answer(Enum):

@@ -38,7 +38,7 @@ from postroom.extend import (
 from .argument_hashes import hash_call
 from .outcome_rows import KeptResult, OutcomeRows, set_done
 from .output_rows import JOB, OutputRows
-from .result_notes import write_note
+from .result_notes import describe_problem, write_note
 from .results import END_OF_TIME, find_results, results
 from .retries import handler_table
 from .stored_outcome import SOURCES, StoredOutcome, decode_outcome
@@ -227,7 +227,7 @@ def _prepare_write(assignment: Assignment, attempt: Attempt, result: Any) -> _Re
     value = result_type.store(result, max(MAX_REPLY_BYTES, queue.max_bytes))
     source = write_note(value, result)
     if value.problem:
-        log.error("job %s %s is done, but %s", queue.name, event.id, source)
+        log.error("job %s %s is done, but %s", queue.name, event.id, describe_problem(value))
     hashes = hash_call(queue.name, event)
     kept = KeptResult(queue.name, event.id, source, value.body, hashes, assignment.options.keep_results or 0.0)
     return _ResultWrite(kept, event.epoch, event.is_repeated, has_output=attempt.output is not None)

@@ -25,6 +25,13 @@ def write_note(stored_value: StoredValue, value: Any) -> str:
     return f"{NOT_KEPT}{_HAS_CLASSES}{description}\n{stored_value.shape}"
 
 
+def describe_problem(stored_value: StoredValue) -> str:
+    """Tells users what has become of a result that has a problem."""
+    if stored_value.body == b"null":
+        return NOT_KEPT + stored_value.problem
+    return f"its result was kept only as JSON: {stored_value.problem}"
+
+
 def read_note(source: str, body: bytes) -> StoredValue:
     """Returns a result with the shape or the problem that its ``source`` has."""
     if source.startswith(NOT_KEPT + _HAS_CLASSES):

@@ -10,7 +10,7 @@ from postroom.base.wire.states import Outcome
 from postroom.extend import find_assignment
 
 from .kinds import RowKind, classify_row
-from .result_notes import read_note
+from .result_notes import describe_problem, read_note
 from .results import ResultRow
 from .states import FlowState, ResultState
 
@@ -69,7 +69,6 @@ def _decode_job_outcome(row: ResultRow) -> StoredOutcome:
 
 
 def _read_storage_problem(row: ResultRow) -> str:
-    """Returns why the result of a successful event was not kept, or an empty string if it was."""
-    if read_note(row.source, row.body).problem:
-        return row.source
-    return ""
+    """Returns why the result of a successful event cannot be read back, or an empty string if it can."""
+    result = read_note(row.source, row.body)
+    return describe_problem(result) if result.problem else ""
