@@ -19,7 +19,7 @@ assign_queue("first")(plain)
 assign_queue("second")(plain)
 assign_queue("many", concurrency=10)(plain)
 for name in "abc":
-    assign_queue(name)(on_loop)
+    assign_queue(name, concurrency=2)(on_loop)
 """
 
 
@@ -31,11 +31,15 @@ for name in "abc":
         ("bind(create_engine(blocking, poolclass=NullPool))", [], []),
         ("bind(create_engine(blocking, pool_size=2, max_overflow=0))", [], ["up to 10 jobs of many at a time"]),
         ("bind(create_engine(blocking, pool_size=2))", ["--processes=1", "--threads=2"], []),
-        ("bind(create_engine(blocking))", ["--processes=1", "--threads=20"], ["up to 20 jobs"]),
+        (
+            "bind(create_engine(blocking, pool_size=2, max_overflow=0))",
+            ["--processes=1", "--threads=4"],
+            ["up to 4 jobs of first, many, second at a time"],
+        ),
         (
             "bind(create_engine(blocking), create_async_engine(awaited, pool_size=2))",
             [],
-            ["up to 3 jobs of a, b, c at a time, but the pool of SQLAlchemy's async engine has pool_size=2"],
+            ["up to 6 jobs of a, b, c at a time, but the pool of SQLAlchemy's async engine has pool_size=2"],
         ),
     ],
 )

@@ -60,12 +60,10 @@ class AdaptiveSize(PoolSize):
     def _is_elastic(self, name: str) -> bool:
         return self.plan.queues[name].is_elastic
 
-    def count_connection_users(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
-        """Counts only the queues that declare several slots. The others stay within the pool by themselves."""
-        sized_queues = [
-            queue for queue in queues if not self._is_elastic(queue.name) and self.ceiling(queue).total > 1
-        ]
-        return super().count_connection_users(sized_queues, pool)
+    def may_exhaust(self, queue: QueueDeclaration, pool: ConnectionPool) -> bool:
+        """Only a queue that declares several slots may. The others stay within the pool by themselves."""
+        is_sized = not self._is_elastic(queue.name) and self.ceiling(queue).total > 1
+        return is_sized and super().may_exhaust(queue, pool)
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         super().serve(queues, members)

@@ -51,21 +51,20 @@ class PoolSize:
         """Warns about each pool of database connections that is too small for the events of these queues that one
         executor runs at once."""
         for pool in pools:
-            job_count = self.count_connection_users(queues, pool)
+            users = [queue for queue in queues if self.may_exhaust(queue, pool)]
+            job_count = self._count_jobs_in_executor(users)
             if job_count > pool.enough_for:
                 text = "one process runs up to %d jobs of %s at a time, but %s, or run fewer jobs in a process"
-                log.warning(text, job_count, abbreviate_names([queue.name for queue in queues]), pool.shortage)
+                log.warning(text, job_count, abbreviate_names([queue.name for queue in users]), pool.shortage)
 
-    def count_connection_users(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
-        """Returns how many events of these queues one executor may run at a time, whatever the connection pool has.
-        Only the kinds of handlers that use that pool count."""
-        threads = 0
-        tasks = 0
-        for queue in queues:
-            if queue.kind.is_async and pool.for_async:
-                tasks += self.ceiling(queue).per_executor
-            elif not queue.kind.is_async and pool.for_plain:
-                threads += self.ceiling(queue).per_executor
+    def may_exhaust(self, queue: QueueDeclaration, pool: ConnectionPool) -> bool:
+        """Returns whether the queue's events use this connection pool, and start however few connections it has."""
+        return pool.for_async if queue.kind.is_async else pool.for_plain
+
+    def _count_jobs_in_executor(self, queues: Sequence[QueueDeclaration]) -> int:
+        """Returns how many events of these queues one executor may run at a time."""
+        threads = sum(self.ceiling(queue).per_executor for queue in queues if not queue.kind.is_async)
+        tasks = sum(self.ceiling(queue).per_executor for queue in queues if queue.kind.is_async)
         if self.plan.threads:
             threads = min(threads, self.plan.threads)
         return threads + tasks
