@@ -165,7 +165,7 @@ def test_a_dedicated_flow_has_one_consumer_for_its_three_queues(local: Project) 
 
 
 def test_small_queues_share_a_consumer_and_an_executor(local: Project, supervisor: None) -> None:
-    """Where events may take long it has an executor for itself; a dedicated one a consumer too. Each runs once."""
+    """Only a dedicated queue has a consumer to itself. Each queue is served once."""
     add_queue(local, "cups")
     add_queue(local, "spoons")
     add_queue(local, "films", ", timeout=None")
@@ -175,7 +175,7 @@ def test_small_queues_share_a_consumer_and_an_executor(local: Project, superviso
         eventually(lambda: [local.broker_figures(queue).consumers for queue in queues] == [1] * 5, its.log)
         eventually(lambda: len(its.pids()) == 2, its.log)
         executors = {name: len(children(pid)) for name, pid in its.pids().items()}
-        assert executors == {"postroom-shop-shared": 2, "postroom-shop-queue@kettles": 1}
+        assert executors == {"postroom-shop-shared": 1, "postroom-shop-queue@kettles": 1}
 
 
 def test_systemd_lets_the_programs_write_a_bound_sqlite_database(local: Project) -> None:

@@ -199,19 +199,21 @@ def test_a_failed_restart_returns_unstarted_events_and_finishes_running_ones(eit
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_a_failed_start_resets_the_attempts_of_an_ordered_event_on_rabbitmq(rabbit_vhost, tmp_path, request):
+def test_an_ordered_event_on_rabbitmq_keeps_its_retry_through_a_failed_start(rabbit_vhost, tmp_path, request):
     stage = Stage(tmp_path, rabbit_vhost)
     request.addfinalizer(stage.end)
     stage.broker.declare("letters", keys=True)
-    stage.publish("letters", {"n": 1, "do": "fail for long"}, {"n": 2}, headers={h.KEY: "k"})
+    failing_id, _ = stage.publish("letters", {"n": 1, "do": "fail for long"}, {"n": 2}, headers={h.KEY: "k"})
     stage.consumer("--queue", "letters", app=APP)
     stage.until(lambda: "runs again in 5 minutes" in stage.log())
     (stage.folder / "fatal-letters").touch()
     kill(stage.effects("begin")[0]["pid"])
     stage.until(lambda: "letters cannot start" in stage.log())
     (stage.folder / "fatal-letters").unlink()
-    stage.until(lambda: len(stage.ns("begin")) == 2)
-    assert (stage.ns("begin"), attempts(stage, 1)) == ([1, 1], [1, 1])
+    stage.publish("letters", {"n": 3}, headers={h.KEY: "other"})
+    stage.until(lambda: stage.ns() == [3] and stage.broker.look_in_hand("letters", failing_id))
+    held = stage.broker.look_in_hand("letters", failing_id)
+    assert (stage.ns("begin"), held.attempt, held.running) == ([1, 3], 2, False)
 
 
 def start_with(stage: Stage, fault: str, *flags: str) -> Process:
