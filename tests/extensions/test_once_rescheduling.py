@@ -10,6 +10,7 @@ from itertools import product
 from threading import Barrier
 
 import pytest
+import sqlalchemy
 
 from postroom import BatchWorker, assign_queue, cancel_event, event_status
 from postroom.base.wire.message import Message
@@ -65,6 +66,11 @@ def replace(app, kind, way, job_id, call, delay, before_commit=lambda: None):
         connection = session if way == "connection" else None
         getattr(app, kind).with_options(job_id=job_id, delay=delay, connection=connection, replace=True).enqueue(call)
         before_commit()
+
+
+def is_outbox_empty(app):
+    with app.Session() as session:
+        return not session.scalar(sqlalchemy.text("SELECT count(*) FROM postroom_outbox"))
 
 
 def names(app):
@@ -169,6 +175,8 @@ def test_requests_that_move_a_job_at_once_leave_one(anywhere, deployed, way):
                 move.result()
     for kind in JOBS:
         replace(deployed, kind, way, "8", "end", 4)
+    if way != "no transaction" and not is_postgresql:  # A job may start while its replacement is in the outbox.
+        anywhere.until(lambda: is_outbox_empty(deployed))
     worker = anywhere.consumer("--all", app=APP)
     anywhere.until(lambda: names(deployed).count("end") == len(JOBS) and set(JOBS) <= set(names(deployed)))
     anywhere.stop(worker)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from postroom import Queue, cancel_event, configure, queue_json_publish, queue_json_publish_many
+from postroom import Queue, cancel_event, configure, job, queue_json_publish, queue_json_publish_many
 from postroom.base.databases.dialect import dialect_of
 from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
@@ -61,6 +61,28 @@ def test_a_connection_waits_as_long_as_before(jobs: Queue[int], outbox: OutboxDa
     drain(outbox, "jobs", wait=False)
     assert outbox.queues() == []
     assert outbox.one("PRAGMA busy_timeout") == before
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+def test_a_job_that_was_replaced_in_the_outbox_never_reaches_the_broker(
+    broker: MemoryBroker, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remind = job("remind")(lambda text: None)
+    remind.with_options(job_id="7", connection=session).enqueue("overdue")
+    remind.with_options(job_id="8", connection=session).enqueue("other")
+    remind.with_options(job_id="7", delay=3600, replace=True, connection=session).enqueue("moved")
+    session.commit()
+    published: list[bytes] = []
+    publish = broker.publish
+
+    def record(queue: str, messages: list[Message], *options: float) -> None:
+        published.extend(message.body for message in messages)
+        publish(queue, messages, *options)
+
+    monkeypatch.setattr(broker, "publish", record)
+    assert drain(outbox, "remind", wait=False) is DrainOutcome.EMPTY
+    assert published == [b'{"text":"other"}', b'{"text":"moved"}']
+    assert outbox.queues() == []
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)

@@ -4,11 +4,12 @@ import logging
 import random
 from contextlib import nullcontext
 from enum import Enum, auto
-from itertools import groupby
+from itertools import filterfalse, groupby
 from math import ceil
 from time import monotonic, time
 
 from postroom.base.policy.retry import outbox_delay
+from postroom.base.wire.headers import supersedes
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.outbox.database import MAX_WINDOW_BYTES, OutboxDatabase
 from postroom.core.outbox.rows import OutboxRow
@@ -72,6 +73,8 @@ def publish_rows(database: OutboxDatabase, rows: list[OutboxRow]) -> tuple[int, 
 def _publish_in_order(rows: list[OutboxRow], confirmed: list[OutboxRow]) -> None:
     """Appends each row that the broker has confirmed to ``confirmed``. Raises BrokerError."""
     deadline = monotonic() + publish_timeout()
+    rows, superseded_rows = _split_off_superseded(rows)
+    confirmed += superseded_rows  # The rows that replace them stay until they are published.
     for (queue, due, cancel), group in groupby(rows, key=lambda row: (row.queue, _due(row), row.meta.cancel)):
         part = list(group)
         # The delay never exceeds the requested one, even if this machine's clock is behind the publisher's.
@@ -87,6 +90,22 @@ def _publish_in_order(rows: list[OutboxRow], confirmed: list[OutboxRow]) -> None
         confirmed += part
         if monotonic() >= deadline:
             return
+
+
+def _split_off_superseded(rows: list[OutboxRow]) -> tuple[list[OutboxRow], list[OutboxRow]]:
+    """Returns the rows to publish, and those whose event another row replaces. After an outage such an event may be
+    overdue, and a worker would start it before its replacement arrives."""
+    superseding = sorted(
+        (row for row in rows if supersedes(row.message.headers)), key=lambda row: row.message.published
+    )
+    if not superseding:
+        return rows, []
+    latest = {(row.queue, row.message.id): row.message.published for row in superseding}
+
+    def is_superseded(row: OutboxRow) -> bool:
+        return not row.meta.cancel and row.message.published < latest.get((row.queue, row.message.id), 0.0)
+
+    return list(filterfalse(is_superseded, rows)), list(filter(is_superseded, rows))
 
 
 def _cancel(rows: list[OutboxRow]) -> None:
