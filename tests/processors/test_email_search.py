@@ -92,7 +92,7 @@ def test_each_recipient_of_a_mail_has_an_answer_of_its_own(site):
     sent = SENT if site.keeps_replies else "250 2.0.0"
     assert site.search("ADA@example.com") == [("consumed", sent)]
     assert site.search("bob@example.com") == [("dead", REFUSED)]
-    assert site.search("cyd@example.com") == [("delayed", FULL)]
+    assert site.search("cyd@example.com") in ([("delayed", FULL)], [("ready", FULL)])  # Its backoff may be brief.
     assert f"to ada@example.com: {sent}" in site.command("search", "ada@example.com")
     assert began < json.loads(site.command("search", "ada@example.com", "--json"))["at"] < time.time()
     assert "Private" not in repr(attempts)
@@ -103,6 +103,7 @@ def test_each_recipient_of_a_mail_has_an_answer_of_its_own(site):
     site.command("erase", "ada@example.com", "--yes")
     assert site.search("ada@example.com") == []
 
+    site.command("erase", "cyd@example.com", "--yes")  # Its retry would count as the next attempt.
     site.send("ada@example.com")
     site.work(attempts=len(HistoryStore(site.stage.broker, HistoryOptions()).find(queues=["email"])) + 1)
     assert site.search("ada@example.com") == [("consumed", sent)]

@@ -31,19 +31,20 @@ def pay(order: str) -> None:
 def test_flows_that_wait_far_longer_than_usual_are_reported(local: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     (local.folder / "shop" / "workers.py").write_text(WORKERS)
     local.ok("publish", "orders", stdin="".join(f"{number}\n" for number in range(14)))
-    consumer, queues = local.start("process_queue", "--all"), ["orders", "orders.signals"]
+    # Flows that resume at the same time may overwrite each other's samples, and this test needs all ten.
+    consumer = local.start("worker", "--processes=1", "--threads=1")
+    queues = ["orders", "orders.signals"]
     with closing(connect(local.broker)) as broker:
+
+        def list_awaited() -> list[str]:
+            return sorted(flow.notification for flow in flows.flows_by_state(broker, "orders", 20, ["waiting"]))
+
         try:
-            eventually(lambda: len(flows.flows_by_state(broker, "orders", 20, ["waiting"])) == 14, consumer)
+            eventually(lambda: list_awaited() == ["paid"] * 14, consumer)
             paid = flows.flows_by_state(broker, "orders", 10, ["waiting"])
             local.ok("publish", "payments", stdin="".join(f'"{flow.id}"\n' for flow in paid))
-            eventually(
-                lambda: (
-                    flows.count_flows(broker, ["orders"], ["done", "waiting"])
-                    == {"orders": {"done": 9, "waiting": 5}}
-                ),
-                consumer,
-            )
+            eventually(lambda: flows.count_flows(broker, ["orders"], ["done"]) == {"orders": {"done": 9}}, consumer)
+            eventually(lambda: list_awaited() == ["paid"] * 4 + ["reviewed"], consumer)
         finally:
             consumer.kill()
             consumer.communicate()
