@@ -52,8 +52,6 @@ class HeldOperation:
             self._write(alias, self._operation, holder=self._holder)
             self.rows[alias] = before, _highest_id(alias)
         self._is_decided = False
-        if current().test_relay is None:
-            _holder.keep_alive()
 
     def _follow(self, connection: Any) -> None:
         self._open.add(connection.alias)
@@ -116,6 +114,10 @@ def _highest_id(alias: str) -> int:
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT MAX(id) FROM postroom_outbox")
         return int(cursor.fetchone()[0] or 0)
+
+
+def start_heartbeat() -> None:
+    _holder.keep_alive()
 
 
 def _beat(name: str) -> None:
