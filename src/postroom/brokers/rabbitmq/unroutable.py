@@ -7,6 +7,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
+
 from postroom.base.policy.retry import backoff
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, SettingsError
@@ -25,13 +27,20 @@ MAX_CHECK_INTERVAL: Final = 600.0  # limits the backoff while the queue is missi
 FAILURES: Final = (BrokerError, SettingsError, ValueError)  # ValueError: a routing key that is not UTF-8
 
 
+class _Backlog(Struct):
+    """The number of unroutable events, and the consumer's queues. After a pass, another is useless until either
+    changes."""
+
+    count: int | None
+    own_queues: set[str]
+
+
 async def recover(
     connect: Connect, current: Callable[[], AMQPConnection | None], queues: Callable[[], Collection[str]]
 ) -> None:
     """Periodically moves unroutable events into their queue, if it is one of this consumer's ``queues``. Runs until
     cancelled. ``current`` returns the consumer's connection, which is used to count the waiting events."""
-    # Another pass is useless until the number of waiting events or the consumer's queues change.
-    after_last_pass: tuple[int | None, set[str]] | None = None
+    after_last_pass: _Backlog | None = None
     misses = 0  # checks in a row that could not count ``UNROUTABLE``
     while True:
         connection = current()
@@ -40,10 +49,10 @@ async def recover(
             if connection is not None and connection.alive and not connection.closing:
                 waiting = await delays.count_unroutable(connection)
                 if waiting:
-                    own_queues = set(queues())
-                    if (waiting, own_queues) != after_last_pass:
-                        await _make_pass(connect, own_queues)
-                        after_last_pass = await delays.count_unroutable(connection), own_queues
+                    backlog = _Backlog(waiting, set(queues()))
+                    if backlog != after_last_pass:
+                        await _make_pass(connect, backlog.own_queues)
+                        after_last_pass = _Backlog(await delays.count_unroutable(connection), backlog.own_queues)
         except FAILURES as error:
             log.warning(
                 "some delayed jobs became due while their queue did not exist, and cannot be moved into it yet. "
