@@ -129,6 +129,6 @@ def test_the_prefetch_recovers_after_a_rate_is_removed(simulated):
     time.sleep(11)
     enqueue(simulated, "fair", [7] * 60, seconds=0.001)
     simulated.until(lambda: simulated.empty("fair"))
-    enqueue(simulated, "fair", range(8), seconds=0.5)
+    enqueue(simulated, "fair", range(200), seconds=0.5)
     time.sleep(0.2)
-    assert simulated.broker.figures("fair").in_hand == 8
+    assert simulated.broker.figures("fair").in_hand == 200

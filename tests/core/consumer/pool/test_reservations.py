@@ -61,7 +61,7 @@ def run_killer_in_busy_workers(stage, queue="plain", busy_queue="threads", **opt
     for _ in range(3):  # The first death does not count, because other jobs were running.
         stage.until(lambda: worker.poll() is not None)  # noqa: B023
         worker = stage.consumer(*queues, **options)
-    stage.until(lambda: stage.dead(queue))
+    stage.until(lambda: stage.dead(queue) or worker.poll() is not None)
     assert stage.reasons(queue) == {bad: REASON}
     assert stage.ns("begin").count("bad") == 3
     assert not stage.dead(busy_queue)
@@ -96,17 +96,24 @@ def run_killer_among_prefetched_jobs(stage, queue, busy_queue, **options):
     wait_for_start(stage, 0)
     (bad,) = stage.publish(queue, {"do": "kill all", "n": "bad"}, headers={h.KEY: "bad"})
     deaths = 0
+    started_numbers = set()
     while not stage.dead(queue):
         stage.until(lambda: worker.poll() is not None or stage.dead(queue))  # noqa: B023
         if worker.poll() is not None:
             deaths += 1
+            started_numbers = set(stage.ns("begin"))
             assert deaths <= 5, stage.log()  # Two make it a suspect, one may have company, and two count.
             worker = stage.consumer(*queues, **options)
-    stage.until(lambda: set(stage.ns()) == set(range(60)), 120)
+
+    def find_suspects():
+        return {numbers[suspect] for suspect in re.findall(rf"{busy_queue} (\S+) is suspected", stage.log())}
+
+    stage.until(lambda: set(stage.ns()) == set(range(60)) or find_suspects() - started_numbers, 120)
+    assert find_suspects() <= started_numbers
     assert stage.reasons(queue) == {bad: REASON}
     assert not stage.dead(busy_queue)
-    for suspect in re.findall(rf"{busy_queue} (\S+) is suspected", stage.log()):
-        assert stage.ns("begin").count(numbers[suspect]) > 1
+    for number in find_suspects():
+        assert stage.ns("begin").count(number) > 1
 
 
 @pytest.mark.medium
