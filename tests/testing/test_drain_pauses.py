@@ -148,6 +148,7 @@ def test_a_pause_stops_the_parallel_steps_of_a_flow(postroom, options):
 
     importing.enqueue_many([1, 2])
     assert (postroom.drain().left, STEPS) == (2, [1, 2, 2, 2])
+    assert broker().controls.pauses("importing.steps", 1), "the broker holds the steps back, so that they do not poll"
     importing.enqueue(1)
     assert postroom.drain().left == 3
     importing.set_limits(key=1, paused=False)

@@ -175,11 +175,15 @@ def test_a_worker_that_has_died_is_remembered(staff: Client, monkeypatch: pytest
     broker().declare("orders")
     for pid, ago, stopped in ((4001, 7200, False), (4002, 90, False), (4003, 60, True), (4004, 30, False)):
         at = time.time() - ago
-        record = MetricsRecord("web-1", pid, at, {"orders": Counts(1)}, stopped=stopped)
+        record = MetricsRecord("web-1", pid, at, {"orders": Counts(1), "unlisted": Counts(1)}, stopped=stopped)
         broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, TIMEOUT)
-    alive = ConsumerReport("consumer all (pid 4004) on web-1", "orders", 99, 1, None, 0, 0, 0, None, None)
-    # It is stopping, so only a question that waits for everyone finds it.
-    monkeypatch.setattr(type(broker()), "reports", lambda *_, everyone=False: [alive] if everyone else [])
+    alive = ConsumerReport("consumer all (pid 4004) on web-1", "unlisted", 99, 1, None, 0, 0, 0, None, None)
+
+    def ask_for_reports(_, queues, seconds, everyone=False):
+        """It is stopping and no page lists its queue, so only a question that waits for everyone finds it."""
+        return [alive] if everyone and "unlisted" in queues else []
+
+    monkeypatch.setattr(type(broker()), "reports", ask_for_reports)
     assert get_monitor().metrics.wait(TIMEOUT)
     former = get_html(staff, "/queues/consumers/").partition("Former workers")[2]
     rows = re.findall(r"web-1 <span[^>]*>(\w+)</span><small>pid (\d+)", former)
