@@ -33,7 +33,8 @@ class Shop:
         self.type = annotation
         self.values: list[Any] = []
 
-        @flow("shop", max_attempts=2)
+        # A random backoff may be so brief that the retry comes before the next notification.
+        @flow("shop", max_attempts=2, backoff=[60])
         def sell(run: Run) -> None:
             self.values.clear()
             for _ in range(2):
