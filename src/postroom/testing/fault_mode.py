@@ -106,8 +106,8 @@ class Faults(ContextDecorator):
         return super().__call__(function)
 
     def deal(self, fault: str, queue: str, events: Sequence[str], step: str | None = None) -> bool:
-        """Returns, at random, whether the events of ``queue`` with these ids, or one ``step`` of theirs, meet
-        ``fault`` now, and counts it if so. It is tried ``MAX_TRIES`` times on an event, and once on a step."""
+        """Returns, at random, whether ``fault`` strikes these events of ``queue`` now, and counts it if so. With a
+        ``step``, it strikes that step. It is tried ``MAX_TRIES`` times on an event, and once on a step."""
         keys = [(fault, queue, event, step) for event in events]
         max_tries = MAX_TRIES[fault] if step is None else 1
         if self._chances[fault] == 0 or any(self._tries[key] >= max_tries for key in keys):

@@ -12,7 +12,7 @@ MARGIN: Final = 10_000
 
 def last_rows(table: str, group: str) -> str:
     """Returns a subquery for the ``name`` and the highest ``seq`` of each group in a table with the key ``(group,
-    seq)``. It takes one lookup for each group, at its end in the index, where the live rows are."""
+    seq)``. It looks up only the last row of each group, and so skips the dead rows before it."""
     last = f"SELECT {group}, seq FROM postroom.{table} {{}} ORDER BY {group} DESC, seq DESC LIMIT 1"  # noqa: S608
     return f"""(
     WITH RECURSIVE ends (name, seq) AS (

@@ -74,6 +74,6 @@ class OutcomeRows(Results):
     def set_buried(
         self, event: str, reason: bytes, replaces_until: float, retention: float, source: str = ""
     ) -> None:
-        """Stores why an event has no result, unless its id has an outcome from after ``replaces_until``, as after a
-        requeue. An event that has left no dead letter has a ``source``."""
+        """Stores why an event has no result, unless its id has an outcome that is newer than ``replaces_until``.
+        Pass a ``source`` if the event has left no dead letter."""
         self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, source, reason, retention, replaces_until)
