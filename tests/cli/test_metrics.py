@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import time
 import urllib.parse
@@ -24,6 +23,7 @@ from testbed.rabbit import free_ports
 from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.core.consumer.stage import ROOT, Stage
+from tests.frozen import freeze
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_running_warns_of_a_consumer_that_does_not_answer(stage: Stage) -> None:
     assert command(stage, "running", "plain") == "no worker runs: postroom worker starts one\n"
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.broker.figures("plain").consumers == 1)
-    consumer.send_signal(signal.SIGSTOP)
+    freeze(consumer.pid, stage.url)
     says = "not every worker of plain has answered within 2 s: try again, or see postroom check worker\n"
     assert command(stage, "running", "plain", err=says) == ""
 

@@ -1,11 +1,9 @@
 """Pauses as an operator uses them, with real workers."""
 
 import json
-import os
 import signal
-import sqlite3
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -14,6 +12,7 @@ from postroom.brokers.connect import connect
 from postroom.operate.events.audit import latest_pauses
 from testbed.waiting import TIMEOUT
 from tests.forked import Process
+from tests.frozen import freeze
 from tests.project import Project, eventually
 
 pytestmark = pytest.mark.medium
@@ -101,15 +100,11 @@ class Bank:
 
     @contextmanager
     def frozen(self, worker: Process) -> Iterator[None]:
-        with ExitStack() as stack:
-            if self.project.broker.startswith("sqlite"):  # The worker must not freeze while it holds the lock.
-                database = sqlite3.connect(self.project.folder / "postroom.db", timeout=TIMEOUT)
-                stack.enter_context(closing(database)).execute("BEGIN IMMEDIATE")
-            os.kill(worker.pid, signal.SIGSTOP)
+        freeze(worker.pid, self.project.broker)
         try:
             yield
         finally:
-            os.kill(worker.pid, signal.SIGCONT)
+            worker.send_signal(signal.SIGCONT)
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
 from testbed.waiting import TIMEOUT
+from tests.frozen import freeze
 
 from .consumer import Consumer
 
@@ -30,6 +31,7 @@ class RemoteConsumer:
     """
 
     def __init__(self, url: str) -> None:
+        self._url = url
         self._pipe, child_pipe = FORKS.Pipe()
         self._process = FORKS.Process(target=serve, args=(url, child_pipe), daemon=True)
         self._process.start()
@@ -93,7 +95,7 @@ class RemoteConsumer:
     def freeze(self) -> None:
         """Suspends the process with SIGSTOP. Its connections stay open."""
         assert self._process.pid is not None
-        os.kill(self._process.pid, signal.SIGSTOP)
+        freeze(self._process.pid, self._url)
 
     def thaw(self) -> None:
         """Resumes the process after ``freeze``."""

@@ -12,6 +12,7 @@ from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.interventions import stop_running_event
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
+from tests.frozen import freeze
 
 
 @pytest.mark.medium
@@ -65,7 +66,7 @@ def test_a_consumer_that_does_not_answer_has_not_refused(stage: Stage) -> None:
     (event,) = stage.publish("plain", {"do": "gate", "n": 1})
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.ns("begin"))
-    consumer.send_signal(signal.SIGSTOP)
+    freeze(consumer.pid, stage.url)
     try:
         assert stage.broker.cancel("plain", event, running=False).answer is None
     finally:

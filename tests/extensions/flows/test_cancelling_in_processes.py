@@ -4,7 +4,6 @@ import signal
 import sqlite3
 import uuid
 from contextlib import closing
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -14,6 +13,7 @@ from postroom.brokers.interface.inspection import EventState
 from postroom.core.runtime.runtime import override
 from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
+from tests.frozen import freeze
 
 APP = "tests.apps.late_flow"
 
@@ -33,25 +33,16 @@ def stage(request, tmp_path):
         server.drop(name)
 
 
-def has_stopped(process):
-    """The other threads of a process run on until one of them has handled the signal."""
-    try:
-        return all("(stopped)" in file.read_text() for file in Path(f"/proc/{process.pid}/task").glob("*/status"))
-    except OSError:  # A thread has just ended.
-        return False
-
-
 def freeze_until_its_lease_expires(stage, consumer):
-    """Stops a consumer, but not its executor. The lock keeps the consumer from being stopped in a transaction."""
+    """Stops a consumer outside a transaction, and lets its executor run on."""
     if stage.url.startswith("sqlite"):
-        connection, table = sqlite3.connect(stage.folder / "postroom.db", timeout=TIMEOUT), "holds"
+        freeze(consumer.pid, stage.url)
+        with closing(sqlite3.connect(stage.folder / "postroom.db", timeout=TIMEOUT)) as connection, connection:
+            connection.execute("UPDATE holds SET lease = 0")
     else:
-        connection, table = psycopg.connect(stage.url), "postroom.sessions"
-    with closing(connection):
-        connection.execute(f"UPDATE {table} SET lease = 0")
-        consumer.send_signal(signal.SIGSTOP)
-        stage.until(lambda: has_stopped(consumer))
-        connection.commit()
+        with psycopg.connect(stage.url) as connection:
+            connection.execute("UPDATE postroom.sessions SET lease = 0")
+            freeze(consumer.pid, stage.url)
 
 
 @pytest.mark.medium

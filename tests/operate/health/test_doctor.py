@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from testbed.waiting import TIMEOUT
+from tests.frozen import freeze
 from tests.project import Project, eventually
 
 TEAM_7 = '{"email":"ada@example.com","team":7}'
@@ -96,7 +97,7 @@ def test_a_consumer_that_does_not_answer_is_reported(local: Project) -> None:
     process = local.start("process_queue", "--queue", local.invites)
     try:
         eventually(lambda: local.broker_figures(local.invites).consumers == 1, process)
-        process.send_signal(signal.SIGSTOP)
+        freeze(process.pid, local.broker)
         finding = _finding_with(_run_doctor(local, status=1), "0 of 1 worker answered")
         assert finding["mend"] == f"postroom check worker {local.invites}"
     finally:

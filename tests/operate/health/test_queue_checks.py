@@ -3,7 +3,6 @@
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -19,6 +18,7 @@ from postroom.brokers.connect import connect
 from postroom.cli.explain import paragraph
 from testbed.waiting import TIMEOUT
 from tests import forked
+from tests.frozen import freeze
 from tests.operate.health.monitored_queues import check, consuming, publish
 from tests.project import Project, eventually
 
@@ -56,7 +56,7 @@ def test_the_checks_follow_a_consumer_that_starts_fails_pauses_and_hangs(project
         project.ok("resume", invites)
         eventually(lambda: check(project, "consumers").status == 0, consumer)
 
-        consumer.send_signal(signal.SIGSTOP)  # still connected
+        freeze(consumer.pid, project.broker)  # still connected
         assert check(project, "consumers").status == 0
         result = check(project, "worker")
         assert result.status == 2
