@@ -356,6 +356,8 @@ def test_a_standby_that_reads_no_offers_gets_no_event_beside_running_ones(broker
     with closing(Consumer(broker)) as stopping:
         stopping.subscribe_keyed(queue, 10, THREE_AT_A_TIME)
         running = stopping.next(queue, 1)
+        # A consumer takes up a backlog before it has joined the members.
+        eventually(lambda: foreign.queue_declare(topology.members(queue), passive=True).method.consumer_count == 1)
         foreign.basic_consume(topology.members(queue), lambda *_: None)
         foreign.basic_consume(topology.target(queue, {LIMIT_KEY: ""}), lambda *message: received.append(message))
         stopping.unsubscribe(queue)
