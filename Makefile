@@ -1,5 +1,5 @@
 # `make run` starts the example. `make test` and `make check` test a change.
-# The first one creates .venv, which needs only Python 3.11 or newer.
+# The first one creates .venv, which needs only Python 3.15 or newer.
 
 PYTHON := .venv/bin/python
 JOBS ?= 4
@@ -21,7 +21,7 @@ FOR_TESTS := $(if $(wildcard .venv/.made)$(filter docs%,$(AREA)),.venv/.made,.ve
 # If this is set, each of the thousands of processes that tests start compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run assistant test test-medium test-all test-deps test-newest test-lowest test-brokers test-postgres mutants check check-pins bench soak docs clean
+.PHONY: run assistant test test-medium test-all test-deps test-newest test-brokers test-postgres mutants check bench soak docs clean
 
 run: $(FOR_EXAMPLE) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
@@ -41,10 +41,10 @@ test-all: .venv/.made ## all tests
 test-deps: ## installs the servers and programs that some tests need [as root on Debian or Ubuntu]
 	@testbed/install_programs.sh
 
-test-newest: ## `make test` on the newest Python here, with the newest dependencies
-test-lowest: ## `make test` on the oldest Python here, with the lowest versions that pyproject.toml allows
-test-newest test-lowest: test-%: .run/%/.made
-	@.run/$*/bin/python $(PARALLEL) $(SHORT) $(ONLY_PINNED)
+test-newest: $(FOR_TESTS) ## `make test` with the newest dependencies instead of those in constraints.txt
+	@$(PYTHON) -m venv --clear .run/newest
+	@.run/newest/bin/python -m pip install -qq --disable-pip-version-check --no-compile --editable '.[test]'
+	@.run/newest/bin/python $(PARALLEL) $(SHORT) $(ONLY_PINNED)
 
 test-brokers: .venv/.made ## the RabbitMQ tests on RabbitMQ 4.0 and 4.3 [as root on Debian]
 	@failed=; \
@@ -70,9 +70,6 @@ check: .venv/.made ## style, types, layers and borders
 	@.venv/bin/lint-imports --no-logo --no-cache > .venv/layers.log 2>&1 || { cat .venv/layers.log; exit 1; }
 	@$(PYTHON) -m tests.borders
 
-check-pins: .venv/.made ## checks that the oldest supported Python can install the versions in constraints.txt
-	@$(PYTHON) -m testbed.environment pins
-
 bench: .venv/.made $(if $(filter defaults everyday fleet mail jobs tasks celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
 	@$(PYTHON) -m benchmarks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW))
 
@@ -88,13 +85,13 @@ clean: ## deletes files that tools have left, except .venv
 
 # Creates .venv if it is missing or too old.
 define venv
-	@new_enough='import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))'; \
+	@new_enough='import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 15))'; \
 	if ! $(PYTHON) -c "$$new_enough" 2>/dev/null; then \
-	    for python in python3.14 python3.13 python3.12 python3.11 python3; do \
+	    for python in python3.15 python3; do \
 	        $$python -c "$$new_enough" 2>/dev/null && break; \
 	        python=; \
 	    done; \
-	    test -n "$$python" || { echo "Postroom needs Python 3.11 or newer with its venv module: install python3 and python3-venv" >&2; exit 1; }; \
+	    test -n "$$python" || { echo "Postroom needs Python 3.15 or newer with its venv module" >&2; exit 1; }; \
 	    $$python -m venv --clear .venv; \
 	fi
 endef
@@ -119,10 +116,6 @@ INSTALL := $(PYTHON) -m testbed.install
 	@$(INSTALL) dev
 	@touch $@
 
-.run/newest/.made .run/lowest/.made: .run/%/.made: pyproject.toml .venv/.made
-	@$(PYTHON) -m testbed.environment $* $(@D)
-	@touch $@
-
 # The libraries that build the values of the soak `releases`. No test needs them.
 .venv-values/.made: pyproject.toml constraints.txt | .venv/.made
 	@echo "installing the libraries of the soak's values into .venv-values" >&2
@@ -131,10 +124,10 @@ INSTALL := $(PYTHON) -m testbed.install
 	@touch $@
 
 # The systems that benchmarks compare with, in their own environment. `defaults`, `everyday`, `fleet` and `mail` need
-# them. The others also run without them, and say that they are missing. Oban needs Python 3.12.
+# them. The others also run without them, and say that they are missing.
 .venv-peers/.made: pyproject.toml constraints.txt .venv/.made
 	@echo "making .venv-peers (about a minute)" >&2
-	@for python in python3.13 python3.12 $(PYTHON); do $$python -m venv --clear .venv-peers 2>/dev/null && break; done
+	@$(PYTHON) -m venv --clear .venv-peers
 	@if .venv-peers/bin/python -m pip install -qq --disable-pip-version-check --constraint constraints.txt --editable '.[peers]'; \
 	then touch $@; else echo "the peers could not be installed" >&2; fi
 	@if command -v npm >/dev/null; then npm install --silent --prefix .venv-peers socket.io >/dev/null; fi

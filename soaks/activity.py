@@ -41,7 +41,7 @@ def run(short: bool = False, broker: str = "sqlite", database: str = "sqlite") -
         start = time.monotonic()
         published = _publish(here, chance, made)
 
-        def consumer() -> "subprocess.Popen[bytes]":
+        def consumer() -> subprocess.Popen[bytes]:
             return here.start("-m", "postroom", "worker", "--all", "--app", "django", **environment)
 
         consumers = [consumer() for _ in range(CONSUMERS)]

@@ -166,7 +166,7 @@ def run(short: bool = False, row: str | None = None) -> Result:
     return result
 
 
-def _play(name: str, cluster: RabbitCluster, result: Result) -> Generator[None, None, None]:
+def _play(name: str, cluster: RabbitCluster, result: Result) -> Generator[None]:
     with scene(cluster.url) as here:
         yield from ROWS[name](here, cluster, result)
 

@@ -29,7 +29,7 @@ def _soak(here: Scene, seconds: int, kills: int, result: Result) -> None:
     if here.start("-m", "django", "migrate", "-v0", **site).wait(STARTUP_TIMEOUT) != 0:
         raise RuntimeError(f"migrate failed:\n{here.log()[-3000:]}")
 
-    def consumer() -> "subprocess.Popen[bytes]":
+    def consumer() -> subprocess.Popen[bytes]:
         return here.start("-m", "postroom", "worker", "--all", "--app", "django", **site)
 
     flood = ("-m", "soaks.apps.failing_site", str(seconds), str(KINDS))

@@ -44,7 +44,7 @@ class Fleet:
         publishing = max(after for pid, after in back.items() if pid in publishers)
         return round(publishing, 1), round(max(after for pid, after in back.items() if pid not in publishers), 1)
 
-    def _work(self) -> "Counter[int]":
+    def _work(self) -> Counter[int]:
         """By process: what it has got confirmed, or done."""
         lines = self._here.effects("confirms") + self._here.effects("runs")
         return Counter(int(line.split()[1]) for line in lines)

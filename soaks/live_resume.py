@@ -220,7 +220,7 @@ class Listener:
 class Servers:
     """Two live servers, which are started again when they were killed. ``start`` starts one at a port."""
 
-    def __init__(self, start: Callable[[int], "subprocess.Popen[bytes]"]) -> None:
+    def __init__(self, start: Callable[[int], subprocess.Popen[bytes]]) -> None:
         self.ports = free_ports(2)
         self.kills = 0
         self._start = start

@@ -102,7 +102,7 @@ def _in_queue(here: Scene, node: RabbitNode) -> int:
     return int(node.evaluate(f"{{ok, Queue}} = {look}, {{ok, Count, _}} = {count}, Count"))
 
 
-def _consumer(here: Scene, queue: str, url: str) -> "subprocess.Popen[bytes]":
+def _consumer(here: Scene, queue: str, url: str) -> subprocess.Popen[bytes]:
     flags = ("--app", "soaks.apps.long", "--queue", queue)
     return here.start("-m", "postroom", "worker", *flags, POSTROOM_BROKER=url)
 

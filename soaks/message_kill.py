@@ -151,6 +151,6 @@ class Workers:
         await asyncio.to_thread(self._kill, consumer)
         self._consumers[place] = self._chat.consumer("--queue", QUEUE)
 
-    def _kill(self, consumer: "subprocess.Popen[bytes]") -> None:
+    def _kill(self, consumer: subprocess.Popen[bytes]) -> None:
         kill(consumer.pid)
         consumer.wait()

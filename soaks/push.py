@@ -114,7 +114,7 @@ def _soak(
     addresses = _register(here, services, users, environment)
     chance = random.Random(8)
 
-    def consumer() -> "subprocess.Popen[bytes]":
+    def consumer() -> subprocess.Popen[bytes]:
         return here.start("-m", "postroom", "worker", "--all", "--app", "django", **environment)
 
     consumers = [consumer() for _ in range(CONSUMERS)]

@@ -74,7 +74,7 @@ class _Soak:
         if not result.held:
             progress(f"{compared}\n{here.log()[-6000:]}")
 
-    def _worker(self) -> "subprocess.Popen[bytes]":
+    def _worker(self) -> subprocess.Popen[bytes]:
         return self._here.start("-m", "postroom", "worker", "--app", "django", "--all", **self._environment)
 
     @cached_property

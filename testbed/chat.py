@@ -34,7 +34,7 @@ class Chat:
         """Returns a live token with which the user can listen to the audiences and send messages."""
         return issue(self._secret, user, audiences, publish=[QUEUE])
 
-    def web_server(self, live: int) -> "subprocess.Popen[bytes]":
+    def web_server(self, live: int) -> subprocess.Popen[bytes]:
         """Starts the web server at ``url``. Its pages connect to the live server on the port ``live``."""
         address = f"127.0.0.1:{self._web_port}"
         return self._start(
@@ -43,14 +43,14 @@ class Chat:
             DJANGO_SETTINGS_MODULE="chat.settings",  # Static files are served only with DEBUG.
         )
 
-    def live_server(self, port: int) -> "subprocess.Popen[bytes]":
+    def live_server(self, port: int) -> subprocess.Popen[bytes]:
         return self._start("-m", "postroom", "live", "--app", "django", "--listen", str(port))
 
-    def consumer(self, *arguments: str) -> "subprocess.Popen[bytes]":
+    def consumer(self, *arguments: str) -> subprocess.Popen[bytes]:
         """Starts ``postroom worker`` with these arguments, which select the queues."""
         return self._start("-m", "postroom", "worker", "--app", "django", *arguments)
 
-    def relay(self) -> "subprocess.Popen[bytes]":
+    def relay(self) -> subprocess.Popen[bytes]:
         """Starts a relay, which publishes the jobs that killed workers have left in the outbox."""
         return self._start("-m", "postroom", "relay", "--app", "django")
 
@@ -59,7 +59,7 @@ class Chat:
         with closing(sqlite3.connect(self._scene.folder / "chat.sqlite3", timeout=STARTUP_TIMEOUT)) as database:
             return [text for (text,) in database.execute("SELECT text FROM teams_message ORDER BY id")]
 
-    def _start(self, *arguments: str, **environment: str) -> "subprocess.Popen[bytes]":
+    def _start(self, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
         defaults = {
             "DJANGO_SETTINGS_MODULE": "testbed.apps.chat_settings",
             "CHAT_DIR": str(self._scene.folder),

@@ -180,7 +180,7 @@ class DatabaseServer:
         """Returns the system user that runs the server, or None for the current user."""
         return None
 
-    def _spawn(self, command: list[str]) -> "subprocess.Popen[bytes]":
+    def _spawn(self, command: list[str]) -> subprocess.Popen[bytes]:
         with (self.folder / "output").open("ab") as output:
             return subprocess.Popen(
                 command,

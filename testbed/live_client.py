@@ -77,7 +77,7 @@ class LiveClient:
                         raise Reload
                     if "event" in message:
                         yield message["event"]
-            except (aiohttp.ClientError, OSError, TimeoutError):
+            except aiohttp.ClientError, OSError, TimeoutError:
                 pass  # the next attempt goes on where this one ended
             failures += 1
             await asyncio.sleep(backoff(failures, 0.5, random.random(), MAX_BACKOFF))
@@ -94,7 +94,7 @@ class LiveClient:
                 try:
                     async with asyncio.timeout(PUBLISH_TIMEOUT):
                         answer = await self._request(text)
-                except (aiohttp.ClientError, OSError, TimeoutError):
+                except aiohttp.ClientError, OSError, TimeoutError:
                     answer = {"status": 503}
                 if answer["status"] == 202:
                     return

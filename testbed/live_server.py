@@ -13,7 +13,7 @@ from testbed.waiting import TIMEOUT
 SECRET: Final = "the secret of a soak that anybody may know"
 
 
-def start_server(scene: Scene, port: int) -> "subprocess.Popen[bytes]":
+def start_server(scene: Scene, port: int) -> subprocess.Popen[bytes]:
     """Starts ``postroom live`` on this port."""
     return scene.start(
         "-m", "postroom", "live", "--app", "testbed.apps.empty", "--listen", str(port), POSTROOM_LIVE_SECRET=SECRET

@@ -42,7 +42,7 @@ class MailApi:
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.01,), daemon=True)
         self.url = f"http://127.0.0.1:{self._server.server_port}/"
 
-    def __enter__(self) -> "MailApi":
+    def __enter__(self) -> MailApi:
         self._thread.start()
         return self
 

@@ -75,7 +75,7 @@ def postfix(port: int, main: str = "", master: str = "") -> Iterator[Path]:
         (conf / "main.cf").write_text(MAIN.format(folder=folder) + main)
         (conf / "master.cf").write_text(MASTER.format(port=port) + master)
 
-        def control(command: str) -> "subprocess.CompletedProcess[str]":
+        def control(command: str) -> subprocess.CompletedProcess[str]:
             return subprocess.run(
                 [program, "-c", str(conf), command], capture_output=True, text=True, timeout=STARTUP_TIMEOUT
             )

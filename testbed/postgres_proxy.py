@@ -122,7 +122,7 @@ class PostgresProxy:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._forward(client, server, _Recorder(number, self._trips) if self._record else None)
 
-    def _forward(self, client: socket.socket, server: socket.socket, recorder: "_Recorder | None") -> None:
+    def _forward(self, client: socket.socket, server: socket.socket, recorder: _Recorder | None) -> None:
         answers: deque[tuple[float, bytes]] = deque()
         unsent = bytearray()  # a server that is answering a long pipeline may not be reading
         sources = [client, server, self._stop_receiver]

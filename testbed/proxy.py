@@ -79,7 +79,7 @@ class Proxy:
     def _wait(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(10)
 
-    async def _reset(self, pairs: "list[_Pair]") -> None:
+    async def _reset(self, pairs: list[_Pair]) -> None:
         for pair in pairs:
             pair.reset()
         await asyncio.gather(*(pair.ended for pair in pairs), return_exceptions=True)

@@ -130,7 +130,7 @@ class PushServices:
         self.environment: dict[str, str] = {}
         self.settings: dict[str, str] = {}
 
-    def __enter__(self) -> "PushServices":
+    def __enter__(self) -> PushServices:
         authority = trustme.CA()
         authority.cert_pem.write_to_path(str(self._folder / "authority.pem"))
         certificate = authority.issue_cert(APNS, APNS_SANDBOX, FCM, GOOGLE_LOGIN, MOZILLA)
@@ -202,7 +202,7 @@ class PushServices:
             await writer.start_tls(self._tls)
             self.connections[host] += 1
             await self._serve(host, reader, writer)
-        except (OSError, asyncio.IncompleteReadError, h2.exceptions.ProtocolError):
+        except OSError, asyncio.IncompleteReadError, h2.exceptions.ProtocolError:
             pass  # the client has gone, or was killed
         finally:
             writer.close()

@@ -122,7 +122,7 @@ class RabbitNode:
             start_new_session=True,
         )
 
-    def __enter__(self) -> "RabbitNode":
+    def __enter__(self) -> RabbitNode:
         self.start()
         return self
 
@@ -365,7 +365,7 @@ class RabbitNode:
             "RABBITMQ_CONF_ENV_FILE": str(folder / "env.conf"),
         }
 
-    def _spawn(self, program: str, *arguments: str) -> "subprocess.Popen[bytes]":
+    def _spawn(self, program: str, *arguments: str) -> subprocess.Popen[bytes]:
         with (self.folder / "output").open("ab") as output:
             process = subprocess.Popen(
                 command(program, *arguments),
@@ -407,7 +407,7 @@ class RabbitCluster:
             for number, peer in enumerate(self.nodes, 1):
                 node.configure(f"cluster_formation.classic_config.nodes.{number} = {peer.name}\n")
 
-    def __enter__(self) -> "RabbitCluster":
+    def __enter__(self) -> RabbitCluster:
         self.start()
         return self
 
@@ -455,7 +455,7 @@ def _create_home(folder: Path) -> Path:
     return home
 
 
-def kill_group(process: "subprocess.Popen[Any]") -> None:
+def kill_group(process: subprocess.Popen[Any]) -> None:
     """Sends SIGKILL to a process's group, and waits for the process to exit."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)

@@ -92,7 +92,7 @@ class Scene:
         self._guards.append(guard(process.pid, grace=1))
         return process
 
-    def talk_to(self, *arguments: str, python: str = sys.executable, **environment: str) -> "subprocess.Popen[str]":
+    def talk_to(self, *arguments: str, python: str = sys.executable, **environment: str) -> subprocess.Popen[str]:
         """Starts Python with these arguments, and with pipes for its standard input and output."""
         process = subprocess.Popen(
             [python, *arguments],
@@ -111,7 +111,7 @@ class Scene:
         """Starts ``postroom worker`` for all queues of the module ``app``."""
         return self.start("-m", "postroom", "worker", "--app", app, "--all", *flags, **environment)
 
-    def stop(self, consumers: "list[subprocess.Popen[bytes]]") -> list[int]:
+    def stop(self, consumers: list[subprocess.Popen[bytes]]) -> list[int]:
         """Waits until the consumers have started executors, sends them SIGTERM, and returns their exit statuses."""
         until(lambda: all(executors_of(process.pid) for process in consumers), TIMEOUT)
         for process in consumers:
@@ -132,7 +132,7 @@ class Scene:
 
 
 @contextlib.contextmanager
-def scene(broker: "str | RabbitNode", config: str = "") -> Iterator[Scene]:
+def scene(broker: str | RabbitNode, config: str = "") -> Iterator[Scene]:
     """Yields a Scene, and cleans it up afterwards.
 
     ``broker`` is ``"sqlite"``, ``"rabbitmq"`` or ``"postgresql"`` for a private broker, a shared RabbitNode on which

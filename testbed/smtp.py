@@ -97,7 +97,7 @@ class MailServer:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
-    def __enter__(self) -> "MailServer":
+    def __enter__(self) -> MailServer:
         self._thread.start()
         server = asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result(STARTUP_TIMEOUT)
         self.port = server.sockets[0].getsockname()[1]

@@ -55,7 +55,7 @@ class Supervisord:
         pid = self._process.pid
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
-    def __enter__(self) -> "Supervisord":
+    def __enter__(self) -> Supervisord:
         return self
 
     def __exit__(

@@ -61,18 +61,8 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Keeps a failure from ending the run, and adds the crashes of the shared RabbitMQ node to its report.
-
-    pytest parses source code for the report. Python 3.11 raises SystemError if a finalizer, such as that of a failed
-    asyncio task, formats a traceback meanwhile (CPython issue 106905). So no garbage is collected during that time.
-    """
-    was_gc_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        report = yield
-    finally:
-        if was_gc_enabled:
-            gc.enable()
+    """Adds the crashes of the shared RabbitMQ node to the report of a failure."""
+    report = yield
     node = item.config.stash.get(SHARED_NODE, None)
     if report.failed and node is not None and item.get_closest_marker("rabbitmq"):
         report.sections.append(("RabbitMQ's errors", node.errors()[-8000:]))
@@ -121,7 +111,7 @@ def chromium_installed() -> None:
 
 
 @pytest.fixture(scope="module")
-def browser(chromium_installed: None) -> "Iterator[Browser]":
+def browser(chromium_installed: None) -> Iterator[Browser]:
     """A headless Chromium. Each new page or context has its own cookies.
 
     The scope is one module, because Playwright runs an event loop in this thread, which makes ``asyncio.run``
@@ -136,7 +126,7 @@ def browser(chromium_installed: None) -> "Iterator[Browser]":
 
 
 @pytest.fixture
-def notified_browser(browser: "Browser") -> "Iterator[Browser]":
+def notified_browser(browser: Browser) -> Iterator[Browser]:
     """A full Chromium, which can show notifications. The headless shell cannot."""
     require_program("chromium", "chromium")
     chromium = browser.browser_type.launch(executable_path=shutil.which("chromium"))

@@ -51,7 +51,7 @@ def run(
     return subprocess.CompletedProcess(list(arguments), process.returncode, *output)
 
 
-def start(arguments: Sequence[str], cwd: Path, env: Mapping[str, str], input_text: str = "") -> "Process":
+def start(arguments: Sequence[str], cwd: Path, env: Mapping[str, str], input_text: str = "") -> Process:
     """Starts ``python ARGUMENTS`` in the background, and captures its output in temporary files."""
     stdout, stderr = tempfile.TemporaryFile(), tempfile.TemporaryFile()  # noqa: SIM115
     with tempfile.TemporaryFile("w+") as stdin:
@@ -80,7 +80,7 @@ class Process:
         self.pid = int(self._status_file.readline())
         self.returncode: int | None = None
 
-    def __enter__(self) -> "Process":
+    def __enter__(self) -> Process:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -191,7 +191,7 @@ def _run() -> int:
     atexit._run_exitfuncs()
     try:
         sys.stdout.flush()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         status = 120  # as Python does
     return (status or 0) & 0xFF
 

@@ -84,7 +84,7 @@ class Project:
             "COLUMNS": "100",
         }
 
-    def command(self, *arguments: str, stdin: str = "") -> "Result":
+    def command(self, *arguments: str, stdin: str = "") -> Result:
         """Runs ``postroom ARGUMENTS`` without a terminal, and returns its result."""
         completed_process = forked.run(["-m", "postroom", *arguments], self.folder, self.environment, stdin)
         return Result(completed_process.returncode, completed_process.stdout, completed_process.stderr)
@@ -96,7 +96,7 @@ class Project:
         assert result.err == ""
         return result.out
 
-    def on_terminal(self, *arguments: str, typed: str = "") -> "Result":
+    def on_terminal(self, *arguments: str, typed: str = "") -> Result:
         """Runs a command on a pseudo-terminal, with ``typed`` as its input. All its output is in ``Result.out``."""
         screen, terminal = pty.openpty()
         with os.fdopen(terminal, "r+b", 0) as streams:
@@ -144,7 +144,7 @@ class Project:
         figures = self.broker_figures(queue)
         return not (figures.ready or figures.in_hand)
 
-    def consume_until(self, condition: Callable[[], bool], *options: str) -> "Result":
+    def consume_until(self, condition: Callable[[], bool], *options: str) -> Result:
         """Runs ``process_queue`` until ``condition()`` is true, then stops it with SIGTERM."""
         process = self.start("process_queue", "--queue", self.invites, *options)
         try:

@@ -142,35 +142,3 @@ def test_only_the_outbox_and_the_orm_adapters_read_the_test_relay():
 def test_dir_lists_the_names_that_are_imported_late():
     code = "import postroom; assert 'flow' not in vars(postroom); assert {*postroom.__all__} <= {*dir(postroom)}"
     subprocess.run([sys.executable, "-c", code], check=True)
-
-
-POSSESSIVE_GROUP_END = re.compile(r"\)[*+?]\+")
-# An escape or a character class, in which parentheses are text; the start of a group; or its end.
-PATTERN_TOKEN = re.compile(r"\\.|\[\^?\]?(?:\\.|[^]\\])*\]|\((?:\?>)?|\)(?:[*+?]\+)?")
-
-
-def repeats_a_plain_group_possessively(pattern):
-    open_groups = []
-    for token in PATTERN_TOKEN.findall(pattern):
-        if token.startswith("("):
-            open_groups.append(token)
-        elif token.startswith(")"):
-            is_atomic = bool(open_groups) and open_groups.pop() == "(?>"
-            if POSSESSIVE_GROUP_END.match(token) and not is_atomic:
-                return True
-    return False
-
-
-def test_a_group_that_a_pattern_repeats_possessively_is_atomic():
-    """Write ``(?>…)*+``. Before Python 3.11.5, as on Debian 12, ``(?:…)*+`` may keep a part of a repetition that has
-    failed (CPython issues 100061 and 106052)."""
-    assert repeats_a_plain_group_possessively(r"(?>a)(?:[)]|(?>b))*+")
-    sources = {file: file.read_text("utf-8") for file in (ROOT / "src").rglob("*.py")}
-    wrong = [
-        f"{file.relative_to(ROOT)}:{node.lineno}"
-        for file, source in sources.items()
-        if POSSESSIVE_GROUP_END.search(source)
-        for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.Constant) and repeats_a_plain_group_possessively(str(node.value))
-    ]
-    assert wrong == []

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 import sentry_sdk
+from sentry_sdk.integrations import DidNotEnable
 from sentry_sdk.transport import Transport
 
 from postroom import Drop, Run, current_event, flow, job
@@ -12,30 +13,23 @@ from postroom.sentry import PostroomIntegration
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
-HAS_TRANSACTIONS = hasattr(sentry_sdk, "start_transaction")
-
 
 class Recorder(Transport):
     """Keeps the errors and spans that the SDK sends. Each span becomes one flat dictionary."""
 
-    def __init__(self, *, streams):
+    def __init__(self):
         super().__init__()
-        self.streams = streams
         self.errors = []
         self._spans = []
 
     def start(self, *integrations):
-        options = {"trace_lifecycle": "stream"} if self.streams and HAS_TRANSACTIONS else {}
-        sentry_sdk.init(
-            transport=self, traces_sample_rate=1.0, default_integrations=False, integrations=integrations, **options
-        )
+        sentry_sdk.init(transport=self, traces_sample_rate=1.0, default_integrations=False, integrations=integrations)
 
     @contextmanager
     def request(self):
-        start_span = sentry_sdk.traces.start_span if self.streams else sentry_sdk.start_transaction
         with sentry_sdk.isolation_scope():
             sentry_sdk.continue_trace({})
-            with start_span(name="POST /orders") as span:
+            with sentry_sdk.start_span(name="POST /orders") as span:
                 yield span
 
     def capture_envelope(self, envelope):
@@ -43,8 +37,6 @@ class Recorder(Transport):
             content = item.payload.json
             if item.type == "event":
                 self.errors.append((content["transaction"], content["contexts"]["trace"]["trace_id"]))
-            elif item.type == "transaction":
-                self._spans += [span | span["data"] | {"sentry.op": span["op"]} for span in content["spans"]]
             elif item.type == "span":
                 for span in content["items"]:
                     self._spans.append(span | {name: field["value"] for name, field in span["attributes"].items()})
@@ -54,10 +46,10 @@ class Recorder(Transport):
         return [span for span in self._spans if span.get("sentry.op") == operation]
 
 
-@pytest.fixture(params=["transactions", "streams"] if HAS_TRANSACTIONS else ["streams"])
-def sentry(request):
+@pytest.fixture
+def sentry():
     with sentry_sdk.isolation_scope():
-        yield Recorder(streams=request.param == "streams")
+        yield Recorder()
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)
 
@@ -154,3 +146,9 @@ def test_the_time_in_the_queue_leaves_out_sleeps_and_backoffs(postroom, sentry):
     assert postroom.advance(7200, raises=False).failed == 1
     has_latency = ["messaging.message.receive.latency" in span for span in sentry.spans("queue.process")]
     assert has_latency == [True, False, False]
+
+
+def test_the_integration_refuses_an_sdk_that_would_send_no_spans(monkeypatch):
+    monkeypatch.setattr(sentry_sdk, "VERSION", "2.78.0")
+    with pytest.raises(DidNotEnable, match="needs version 3"):
+        PostroomIntegration.setup_once()

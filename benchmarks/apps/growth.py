@@ -19,7 +19,7 @@ def stock(number: int, *, fail: bool = False, seconds: float = 0) -> int:
     return number
 
 
-def _declare(name: str) -> "Job[[int], None]":
+def _declare(name: str) -> Job[[int], None]:
     @job(name)
     def mark(number: int) -> None:
         times()[number] = time.monotonic()
@@ -28,7 +28,7 @@ def _declare(name: str) -> "Job[[int], None]":
 
 
 @cache
-def times() -> "memoryview[float]":
+def times() -> memoryview[float]:
     with Path(os.environ["SCENE_FOLDER"], "times").open("r+b") as file:
         return memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
 

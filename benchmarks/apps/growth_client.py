@@ -145,7 +145,7 @@ class Client:
         return total / (max(ran) - min(ran))
 
 
-def _command(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def _command(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", "postroom", *arguments], capture_output=True, text=True, check=False)
 
 

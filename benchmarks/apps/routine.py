@@ -22,7 +22,7 @@ def _note_time(file_name: str) -> None:
         file.write(f"{time.time()}\n")
 
 
-def _declare(kind: str, number: int, **options: Any) -> "Job[..., None]":
+def _declare(kind: str, number: int, **options: Any) -> Job[..., None]:
     @job(f"{kind}{number}", **options)
     def note(account: int = 0) -> None:
         _note_time(kind)

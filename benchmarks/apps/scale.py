@@ -9,7 +9,7 @@ from pathlib import Path
 from postroom import Job, job
 
 
-def _declare(name: str) -> "Job[[int], None]":
+def _declare(name: str) -> Job[[int], None]:
     @job(name)
     def mark(number: int) -> None:
         _times()[number] = time.monotonic()
@@ -18,7 +18,7 @@ def _declare(name: str) -> "Job[[int], None]":
 
 
 @cache
-def _times() -> "memoryview[float]":
+def _times() -> memoryview[float]:
     with Path(os.environ["SCENE_FOLDER"], "times").open("r+b") as file:
         return memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
 

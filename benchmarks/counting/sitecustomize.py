@@ -33,7 +33,7 @@ def _count_steps() -> None:
 
 
 @cache
-def _counts() -> "memoryview[int]":
+def _counts() -> memoryview[int]:
     with Path(os.environ["SCENE_FOLDER"], f"counts-{os.getpid()}").open("a+b") as file:
         file.truncate(16)
         return memoryview(mmap.mmap(file.fileno(), 0)).cast("q")

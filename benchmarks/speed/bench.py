@@ -99,7 +99,7 @@ class Bench:
         name: str,
         command: list[str],
         events: int,
-        stop: "Callable[[subprocess.Popen[bytes]], None]",
+        stop: Callable[[subprocess.Popen[bytes]], None],
         **environment: str,
     ) -> Figures:
         """What this consumer writes down when it has seen so many events."""
@@ -163,7 +163,7 @@ class Bench:
         return {"p50": waits[events // 2], "p99": waits[events * 99 // 100]}
 
 
-def _end(consumer: "subprocess.Popen[bytes]") -> None:
+def _end(consumer: subprocess.Popen[bytes]) -> None:
     consumer.terminate()
     consumer.wait(30)
 

@@ -97,18 +97,18 @@ class Fleet:
         expected = len(self.workers) * contender.processes
         eventually(lambda: self.here.log().count(contender.ready) >= expected, self.here.log, STARTUP_TIMEOUT)
 
-    def start_client(self, *arguments: float) -> "subprocess.Popen[bytes]":
+    def start_client(self, *arguments: float) -> subprocess.Popen[bytes]:
         """Starts the process that enqueues, and waits until it has begun."""
         client = self._start(APP, *map(str, arguments))
         eventually(lambda: self.times("enqueues"), self.here.log)
         return client
 
-    def _start(self, *arguments: str, **environment: str) -> "subprocess.Popen[bytes]":
+    def _start(self, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
         return self.here.start_program(
             PYTHON, "-m", *arguments, cwd=self.here.folder, SYSTEM=self._contender.system, **environment
         )
 
-    def finish(self, client: "subprocess.Popen[bytes]") -> None:
+    def finish(self, client: subprocess.Popen[bytes]) -> None:
         """Waits for the client and its jobs, and stops the workers. A job that does not end in time is lost."""
         if client.wait(TIMEOUT):
             raise RuntimeError(f"the client has failed:\n{self.here.log()[-3000:]}")

@@ -150,7 +150,7 @@ class FlowBench(Bench):
         self.here.stop([consumer])
         return {"mb": memory, **used}
 
-    def _used(self, consumer: "subprocess.Popen[bytes]", seconds: float) -> Figures:
+    def _used(self, consumer: subprocess.Popen[bytes], seconds: float) -> Figures:
         """In the next seconds."""
         assert isinstance(self.here.server, Postgres)
         server = int((self.here.server.folder / "pid").read_text())
@@ -174,7 +174,7 @@ class FlowBench(Bench):
             connection.execute("VACUUM ANALYZE")
             connection.execute("CHECKPOINT")
 
-    def _consumer(self, queue: str) -> "subprocess.Popen[bytes]":
+    def _consumer(self, queue: str) -> subprocess.Popen[bytes]:
         """Consumes only one flow, so that the executors of the others do not start during the measurement."""
         self._forget()
         return self.here.start("-m", "postroom", "worker", "--app", "benchmarks.apps.flows", "--queue", queue)
@@ -184,13 +184,13 @@ class FlowBench(Bench):
             with suppress(FileNotFoundError):
                 os.truncate(self.here.folder / file, 0)  # the workers keep it open
 
-    def _ended(self, flows: int, process: "subprocess.Popen[Any]", steps: int = STEPS) -> Figures:
+    def _ended(self, flows: int, process: subprocess.Popen[Any], steps: int = STEPS) -> Figures:
         """Waits for so many flows. Returns their steps a second."""
         began, ended = self._wait_for(flows, process, LONGEST)
         return {"rate": flows * steps / (max(ended) - min(began))}
 
     def _wait_for(
-        self, ends: int, process: "subprocess.Popen[bytes]", seconds: float, pause: float = 0.05
+        self, ends: int, process: subprocess.Popen[bytes], seconds: float, pause: float = 0.05
     ) -> tuple[list[float], list[float]]:
         """Waits until so many flows or turns have ended. Returns the times at which they began and ended."""
         if not until(lambda: len(self.here.effects("ended")) >= ends or process.poll() is not None, seconds, pause):

@@ -124,7 +124,7 @@ def _costs(result: Result, broker: str, short: bool, rows: list[str]) -> None:
         _check_extrapolation(result, survey, pairs["workers"][1])
 
 
-def _check_extrapolation(result: Result, survey: "Survey", fleet: Size) -> None:
+def _check_extrapolation(result: Result, survey: Survey, fleet: Size) -> None:
     """Checks what the manual says that 100 workers and 200 web processes need."""
     costs, capacity = survey.costs[fleet], survey.capacity(fleet)
     worker_connections = round(capacity["after jobs"]["worker_connections"])

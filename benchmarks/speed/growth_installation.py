@@ -63,7 +63,7 @@ class Application:
         (here.folder / "times").write_bytes(bytes(8 * MAX_BACKLOG))
         self.client = here.talk_to("-m", "benchmarks.apps.growth_client", **self._environment)
 
-    def start_worker(self) -> "subprocess.Popen[bytes]":
+    def start_worker(self) -> subprocess.Popen[bytes]:
         return self.here.start("-m", "postroom", "worker", "--app", "growth", **self._environment)
 
     def ask(self, method: str, *arguments: object, limit: float = STARTUP_TIMEOUT) -> Any:
@@ -80,7 +80,7 @@ class Application:
 class Installation:
     """An application of one size, with a server of its own."""
 
-    def __init__(self, here: Scene, size: Size, tables: "SQLiteTables | PostgreSQLTables") -> None:
+    def __init__(self, here: Scene, size: Size, tables: SQLiteTables | PostgreSQLTables) -> None:
         self.size = size
         self._tables = tables
         self.application = Application(here, size.jobs, tables.python_path)
@@ -202,7 +202,7 @@ class SQLiteTables:
         counts = [struct.unpack("qq", file.read_bytes().ljust(16, b"\0")) for file in files]
         return {"statements": sum(count[0] for count in counts), "steps": sum(count[1] for count in counts)}
 
-    def connect(self, table: str) -> "closing[sqlite3.Connection]":
+    def connect(self, table: str) -> closing[sqlite3.Connection]:
         file = self._here.database
         if table.startswith("history"):
             (file,) = self._here.folder.glob("postroom.db-history/*.db")

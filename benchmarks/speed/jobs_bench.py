@@ -55,7 +55,7 @@ class Project:
         found = self._output("-c", f"import importlib.util; print(importlib.util.find_spec({package!r}))")
         return found != "None" and (package != "celery" or rabbit.installed())
 
-    def site(self, contender: Contender, **environment: str) -> "Site":
+    def site(self, contender: Contender, **environment: str) -> Site:
         """Sets a contender up, with a database of its own."""
         return Site(self, contender, environment | self.prepare(contender))
 

@@ -75,7 +75,7 @@ class Site:
         command = [sys.executable, "-m", "benchmarks.apps.keys_limits", str(tenants)]
         subprocess.run(command, cwd=ROOT, env=self.here.environment(**self._variables), check=True)
 
-    def consumer(self) -> "subprocess.Popen[bytes]":
+    def consumer(self) -> subprocess.Popen[bytes]:
         return self.here.consumer(APP, **self._variables)
 
     def starts(self, prefix: str = "") -> list[float]:
@@ -90,7 +90,7 @@ class Site:
         starts = self.starts()
         return sum(began < at <= began + WINDOW for at in starts) / max(0.01, min(WINDOW, max(starts) - began))
 
-    def file_backlog(self) -> "subprocess.Popen[bytes]":
+    def file_backlog(self) -> subprocess.Popen[bytes]:
         """Starts a consumer, and resumes the queue once that has read the backlog."""
         broker = self.here.broker()
         broker.pause("work")
@@ -119,7 +119,7 @@ def _compare_rates(result: Result, broker: str, shapes: dict[str, tuple[dict[str
             result.note(**{f"{shape}, {job}": rates})
             result.at_least(f"{shape}, {job}, rate", rates["this"], 1)
             if "baseline" in runs:
-                ratio = median(map(truediv, runs["this"], runs["baseline"]))
+                ratio = median(map(truediv, runs["this"], runs["baseline"], strict=False))
                 result.aim_at_least(f"{shape}, {job}, to baseline", ratio, goal if options else LEVEL)
     if shapes == SHAPES:
         limited, ordered = (result.figures[f"1000 {kind} keys, 10 ms"]["this"] for kind in ("limited", "ordered"))

@@ -146,7 +146,7 @@ class Bench:
         return read_answer(self._here, self._crowds[name])
 
 
-def read_answer(here: Scene, crowd: "subprocess.Popen[str]") -> str:
+def read_answer(here: Scene, crowd: subprocess.Popen[str]) -> str:
     """Returns the next line of ``testbed.crowd``, which would wait forever for an event that is lost."""
     assert crowd.stdout is not None
     readable, _, _ = select.select([crowd.stdout], [], [], STARTUP_TIMEOUT)

@@ -73,7 +73,7 @@ def run(short: bool = False) -> Result:
 Publish = Callable[[list[str]], None]
 
 
-def _measure(name: str, start: "Callable[[Scene, int], Started | None]", clients: int) -> tuple[float, float] | None:
+def _measure(name: str, start: Callable[[Scene, int], Started | None], clients: int) -> tuple[float, float] | None:
     """The median of the seconds for one round, and what a client takes in KB. None if it is not installed."""
     with scene("sqlite") as here:
         (port,) = free_ports(1)
@@ -180,7 +180,7 @@ def _posting(port: int) -> Publish:
     return publish
 
 
-SYSTEMS: dict[str, "Callable[[Scene, int], Started | None]"] = {
+SYSTEMS: dict[str, Callable[[Scene, int], Started | None]] = {
     OURS: _ours,
     "nchan": _nchan,
     "socket.io": _socketio,

@@ -43,7 +43,7 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
             try:
                 with urlopen(Request(f"http://127.0.0.1:{port}/live/?since={since}", headers=request)) as answer:
                     return b"missed" in answer.read()
-            except (URLError, ConnectionError):
+            except URLError, ConnectionError:
                 return False
 
         took = []

@@ -105,7 +105,7 @@ def _measure(here: Scene, server: MailServer, way: str, invitations: int) -> Fig
     }
 
 
-def _start_worker(here: Scene, way: str, site: dict[str, str]) -> "subprocess.Popen[bytes]":
+def _start_worker(here: Scene, way: str, site: dict[str, str]) -> subprocess.Popen[bytes]:
     if way == "dramatiq":
         worker = here.start_program(PYTHON, "-m", "dramatiq", f"{APP}.jobs", f"-p{DRAMATIQ_PROCESSES}", **site)
         eventually(
@@ -119,7 +119,7 @@ def _start_worker(here: Scene, way: str, site: dict[str, str]) -> "subprocess.Po
     return worker
 
 
-def _send(sender: "subprocess.Popen[str]", recipients: list[str]) -> float:
+def _send(sender: subprocess.Popen[str], recipients: list[str]) -> float:
     """Waits until the process has enqueued the mails, and returns the time at which it began."""
     print(*recipients, file=sender.stdin, flush=True)
     return float(sender.stdout.readline())

@@ -301,7 +301,7 @@ def _steady(periods: int, seconds: float) -> int:
     return math.ceil((periods + 1) * seconds * RATE) + 10 * RATE
 
 
-def _connected(url: str) -> "closing[Connection]":
+def _connected(url: str) -> closing[Connection]:
     return closing(psycopg.connect(url, autocommit=True))
 
 

@@ -43,7 +43,7 @@ def run(short: bool = False) -> Result:
     return result
 
 
-def _measure(app: "subprocess.Popen[str]", path: str) -> Figures:
+def _measure(app: subprocess.Popen[str], path: str) -> Figures:
     print(f"/{path}", file=app.stdin, flush=True)
     requests, seconds = app.stdout.readline().split()
     return {"requests": int(requests), "microseconds": 1e6 * float(seconds) / int(requests)}

@@ -99,7 +99,7 @@ class Jobs:
         for queue in range(queues):
             marks[queue].enqueue_many([{"number": number} for number in range(queue, events, queues)])
 
-    def consumer(self, queues: int) -> "subprocess.Popen[bytes]":
+    def consumer(self, queues: int) -> subprocess.Popen[bytes]:
         return self.here.consumer("benchmarks.apps.scale", SCALE_QUEUES=str(queues))
 
     def wait(self, events: int) -> list[float]:

@@ -108,7 +108,7 @@ def _run_folder(keep: Path | None) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _start(folder: Path, options: argparse.Namespace) -> "subprocess.Popen[bytes]":
+def _start(folder: Path, options: argparse.Namespace) -> subprocess.Popen[bytes]:
     """Starts `postroom run` in its own process group, so that Ctrl-C reaches only this process, which then stops
     it."""
     os.environ.update(
@@ -250,7 +250,7 @@ def _prepare(folder: Path) -> None:
         raise Failed("the demo data could not be created")
 
 
-def _wait_for_web(chat: "subprocess.Popen[bytes]", url: str) -> None:
+def _wait_for_web(chat: subprocess.Popen[bytes], url: str) -> None:
     host, _, port = url.strip("/").rpartition("/")[2].partition(":")
     for _ in _moments(chat):
         try:
@@ -261,7 +261,7 @@ def _wait_for_web(chat: "subprocess.Popen[bytes]", url: str) -> None:
     raise Failed(f"the web server does not answer within {STARTUP:g} s")
 
 
-def _moments(chat: "subprocess.Popen[bytes]", seconds: float = STARTUP) -> Iterator[None]:
+def _moments(chat: subprocess.Popen[bytes], seconds: float = STARTUP) -> Iterator[None]:
     """Yields every 50 ms, for so many seconds. Raises Stopped if the user stops the chat, and Failed if it has
     ended."""
     end = time.monotonic() + seconds

@@ -52,7 +52,7 @@ async def never_read(number: int) -> None:
         await asyncio.sleep(1)
 
 
-async def watch(client: socket.socket, gone: "asyncio.Future[None]") -> None:
+async def watch(client: socket.socket, gone: asyncio.Future[None]) -> None:
     """Whether the server has reset the connection, without reading from it."""
     while not client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
         await asyncio.sleep(1)

@@ -169,7 +169,7 @@ class Stage(contextlib.ExitStack):
             self._workers.append(self._scene.start("-m", "postroom", *command, *flags, **environment))
         self._wait(lambda: all(map(_is_ready, ports)), "a worker does not get ready")
 
-    def _stop_worker(self, worker: "subprocess.Popen[bytes]") -> None:
+    def _stop_worker(self, worker: subprocess.Popen[bytes]) -> None:
         worker.terminate()
         self._workers.remove(worker)
         self._stopped.append(worker)

@@ -103,7 +103,7 @@ class Call(Struct, tag=True):
 
 class Canvas(Struct, tag=True):
     primitive: str
-    parts: "list[Call | Canvas]"
+    parts: list[Call | Canvas]
 
     def __str__(self) -> str:
         return f"{self.primitive}({', '.join(map(str, self.parts))})"

@@ -68,10 +68,10 @@ class Removal(Struct, eq=False):
     call: Remove
     answer: Removed | None = None
 
-    def matches(self, event: "Event") -> bool:
+    def matches(self, event: Event) -> bool:
         return event.publish.customer.lower() == ADA and self.call.queue in ("", event.publish.queue)
 
-    def may_remove(self, event: "Event") -> bool:
+    def may_remove(self, event: Event) -> bool:
         if not self.matches(event) or self.answer is None:
             return self.matches(event)
         return event.publish.at < self.answer.at if self.call.action == "erase" else event.id in self.answer.found

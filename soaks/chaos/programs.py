@@ -43,7 +43,7 @@ class Operation(Struct, omit_defaults=True):
     trouble: Literal["", "fails", "buries", "gives up"] = ""
     items: int = 0
     queue: str = ""
-    operations: "list[Operation]" = []
+    operations: list[Operation] = []
 
 
 class Step(Struct, frozen=True, omit_defaults=True):

@@ -50,7 +50,7 @@ class Night:
         self.consumer = self._start()
         self.checks = ["consumers", "queues", "worker"]
 
-    def _start(self) -> "subprocess.Popen[bytes]":
+    def _start(self) -> subprocess.Popen[bytes]:
         url = self.here.url.replace(f":{self.server.port}", f":{self.way.port}")
         return self.here.consumer("soaks.apps.night", POSTROOM_BROKER=url)
 

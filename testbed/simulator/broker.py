@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from postroom.base.policy.controls import decode_controls
 from postroom.base.wire.message import Headers, Message
@@ -26,8 +26,6 @@ from postroom.brokers.session import Delivery, Listener
 from postroom.errors import BrokerError, NotPublished, PublishUnknown
 
 from .kernel import Waiters, current
-
-T = TypeVar("T")
 
 URL = "memory://simulated"
 NODE = "SIMULATED_NODE"
@@ -73,7 +71,7 @@ class SimulatedBroker(MemoryBroker):
         self.links[node].is_up = True
         self.links[node].waiters.wake()
 
-    def sessions_of(self, node: str) -> list["SimulatedSession"]:
+    def sessions_of(self, node: str) -> list[SimulatedSession]:
         return [session for session in self.sessions if session.link is self.links[node]]
 
     # Calls
@@ -92,7 +90,7 @@ class SimulatedBroker(MemoryBroker):
         error = BrokerError("the broker does not answer")
         return self._call("results", partial(table, *arguments), CONNECT_TIMEOUT, error, error)
 
-    def _call(
+    def _call[T](
         self,
         name: str,
         operation: Callable[[], T],
@@ -149,7 +147,7 @@ class SimulatedBroker(MemoryBroker):
         ):
             super().browse(queue, state, visit)
 
-    def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> "SimulatedSession":
+    def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> SimulatedSession:
         return SimulatedSession(self, loop, listener)
 
 

@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
@@ -21,8 +21,6 @@ from postroom.extensions.results.application_table import translate_statement
 
 from .broker import SimulatedBroker
 from .kernel import Thread, Waiters, current
-
-T = TypeVar("T")
 
 
 class SimulatedDatabase:
@@ -113,19 +111,19 @@ class SimulatedDatabase:
     def uncommitted(self, event_id: str) -> None:
         return None
 
-    def for_thread(self, function: Callable[[], T]) -> Callable[[], T]:
+    def for_thread[T](self, function: Callable[[], T]) -> Callable[[], T]:
         return function
 
-    def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    def for_task[T](self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         return start()
 
     def can_wait(self) -> bool:
         return False
 
-    def call_blocking(self, function: Callable[[], T]) -> T:
+    def call_blocking[T](self, function: Callable[[], T]) -> T:
         return function()
 
-    def call_in_thread(self, function: Callable[[], T]) -> Awaitable[T]:
+    def call_in_thread[T](self, function: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(function)
 
     around_step = around_async_step = staticmethod(nullcontext)
@@ -133,7 +131,7 @@ class SimulatedDatabase:
 
     # Recording an id once, and keeping results
 
-    def inbox(self, queue: str, using: str | None) -> "_Inbox":
+    def inbox(self, queue: str, using: str | None) -> _Inbox:
         return _Inbox(queue, self)
 
     def bridge(self, what: str) -> Any:
@@ -153,7 +151,7 @@ class _Inbox(SQLInbox):
     def start(self) -> None:
         pass
 
-    def _in_transaction(self, function: Callable[[Any], T]) -> T:
+    def _in_transaction[T](self, function: Callable[[Any], T]) -> T:
         with self._simulated_database.atomic():
             return function(self._simulated_database.execute)
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import cache
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from postroom.brokers import connect
 from postroom.core.queues.discovery import load_configured
@@ -31,8 +31,6 @@ from . import programs, system
 from .broker import NODE, URL, SimulatedBroker
 from .database import SimulatedDatabase
 from .kernel import Kernel, Process, current
-
-T = TypeVar("T")
 
 VIRTUAL_SECONDS = 3600.0
 REAL_SECONDS = 240.0
@@ -79,7 +77,7 @@ class Machine:
         return programs.start(node, module, *arguments, **environment, **{NODE: node})
 
 
-def simulate(function: Callable[[Machine], T], seed: int = 0, seconds: float = VIRTUAL_SECONDS) -> T:
+def simulate[T](function: Callable[[Machine], T], seed: int = 0, seconds: float = VIRTUAL_SECONDS) -> T:
     """Calls ``function`` on a new machine, in a fork of this process, and returns its result.
 
     The result must be picklable. Raises SimulationError if the function fails or exceeds ``seconds`` of virtual

@@ -10,7 +10,7 @@ from typing import Any
 from .kernel import Process, Waiters, current
 
 FIRST_DESCRIPTOR = 1_000_000
-by_descriptor: dict[int, "Endpoint"] = {}
+by_descriptor: dict[int, Endpoint] = {}
 _descriptors = itertools.count(FIRST_DESCRIPTOR)
 
 
@@ -21,7 +21,7 @@ class Endpoint:
     no ``holders``. A holder is a process that has it open, or an endpoint whose inbox contains its descriptor.
     """
 
-    peer: "Endpoint"
+    peer: Endpoint
 
     def __init__(self) -> None:
         self.descriptor = next(_descriptors)
@@ -44,7 +44,7 @@ class Endpoint:
         self.holders.append(process)
         process.on_exit.append(lambda: self.close_in(process))
 
-    def close_in(self, holder: "Process | Endpoint") -> None:
+    def close_in(self, holder: Process | Endpoint) -> None:
         if holder not in self.holders:
             return
         self.holders.remove(holder)

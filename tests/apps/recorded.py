@@ -2,7 +2,6 @@
 
 import logging
 import os
-import sys
 import time
 from pathlib import Path
 
@@ -22,7 +21,7 @@ def redact(record):
 
 
 def redact_a_copy(record):
-    copy = logging.makeLogRecord(vars(record)) if sys.version_info >= (3, 12) else record
+    copy = logging.makeLogRecord(vars(record))
     copy.msg = record.msg.replace("hunter2", "****")
     return copy
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class Noted(Transport):
     """Notes each report instead of sending it."""
 
-    def capture_envelope(self, envelope: "Envelope") -> None:
+    def capture_envelope(self, envelope: Envelope) -> None:
         event = envelope.get_event()
         if event is not None and "message" in event:
             note("reported", tags=event["tags"], message=event["message"], name=event["transaction"])

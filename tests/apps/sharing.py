@@ -16,7 +16,7 @@ from .acts import note
 
 
 class SlowToLock(logging.Handler):
-    """Widens the gap between ``acquire`` and ``try`` that ``logging`` has before Python 3.13."""
+    """Holds its lock without a ``try``, so that an interruption would leave it locked."""
 
     def handle(self, record: logging.LogRecord) -> bool:
         self.acquire()

@@ -125,7 +125,7 @@ class Shop:
         file = self.folder / "results" / f"celery-task-meta-{task_id}"
         try:
             metadata = json.loads(file.read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return "PENDING", None
         result = metadata["result"]
         return metadata["status"], result.get("exc_type") if isinstance(result, dict) else result

@@ -43,7 +43,7 @@ class Site:
         return result.stdout
 
     @contextlib.contextmanager
-    def running(self, *command: str, cwd: Path) -> "Iterator[subprocess.Popen[str]]":
+    def running(self, *command: str, cwd: Path) -> Iterator[subprocess.Popen[str]]:
         """Runs a command during the block. Then it sends SIGTERM, and asserts that the exit status is 0."""
         with (self.data / "log").open("a+") as log:
             process = subprocess.Popen(command, cwd=cwd, env=self.env, stdout=log, stderr=log, text=True)

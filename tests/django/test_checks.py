@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -111,7 +110,7 @@ def test_every_wrong_declaration_is_reported_with_its_location(broken: Site) -> 
         "needs_lib.workers: (postroom.W001) It cannot be imported here: ModuleNotFoundError: No module named"
         in stderr
     )
-    suggestion = ". Did you mean: 'assign_queue'?" if sys.version_info >= (3, 12) else ""
+    suggestion = ". Did you mean: 'assign_queue'?"
     assert f"name 'assign_queu' is not defined{suggestion} ({folder}/mistyped/workers.py, line 3)" in stderr
     assert (
         f"{folder}/paths/queues.py:9: (postroom.E004) No job of queue 'scans' could run: Scan.file is a "

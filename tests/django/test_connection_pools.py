@@ -24,7 +24,7 @@ assign_queue("awaited")(on_loop)
 @pytest.mark.parametrize(
     ("pool", "flags", "warning"),
     [
-        (True, [], "5 jobs of many, awaited at a time, but Django's pool for the database 'default' has at most 4"),
+        (True, [], "5 jobs of many at a time, but Django's pool for the database 'default' has at most 4"),
         ({"min_size": 1, "max_size": 5}, [], None),
         ({"min_size": 3}, ["--processes=1", "--threads=3"], "up to 4 jobs of many, awaited at a time"),
     ],

@@ -14,7 +14,7 @@ from tests.tiers import TIERS
 from .projects import CHAT, ROOT, environment
 
 
-def run_pytest(folder: Path, *arguments: str) -> "subprocess.CompletedProcess[str]":
+def run_pytest(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *arguments]
     return subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True)
 

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from functools import partial
-from itertools import islice
+from itertools import batched
 
 import celery
 import pytest
@@ -42,11 +42,6 @@ def total(numbers):
 
 def fail(number):
     raise ValueError(number)
-
-
-def batched(numbers, size):  # Python 3.11 has none
-    numbers = iter(numbers)
-    return iter(lambda: tuple(islice(numbers, size)), ())
 
 
 def rows(guide: str = "reference/celery") -> list[tuple[str, str]]:

@@ -60,7 +60,7 @@ class Site:
         self._log = (folder / "log").open("w")
         self._running = [self._start("runserver", "--noreload", str(port)), self._start("postroom", "worker")]
 
-    def _start(self, *words: str) -> "subprocess.Popen[bytes]":
+    def _start(self, *words: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "manage.py", *words]
         return subprocess.Popen(command, cwd=self._folder, env=self._environment, stdout=self._log, stderr=self._log)
 

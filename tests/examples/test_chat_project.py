@@ -13,7 +13,7 @@ test_chat = CHAT
 """Each test in ``examples/chat/tests`` is collected below this name."""
 
 
-def chat(*words: str, **more: str) -> "subprocess.CompletedProcess[str]":
+def chat(*words: str, **more: str) -> subprocess.CompletedProcess[str]:
     """Runs Python in the chat's folder, away from the settings of whoever runs this."""
     return forked.run(words, CHAT.folder, environment(**more), timeout=4 * TIMEOUT)
 

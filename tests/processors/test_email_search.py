@@ -52,12 +52,14 @@ class Site:
         finished = forked.run(["-c", SEND.format(recipients=recipients)], self.stage.folder, self._environment)
         assert finished.returncode == 0, finished.stderr
 
-    def work(self, attempts):
-        """Runs a worker until the history has so many attempts."""
+    def work(self, mails):
+        """Runs a worker until the history has an attempt of so many mails. A retry does not count."""
         store = HistoryStore(self.stage.broker, HistoryOptions())
         worker = forked.start(["-m", "django", "postroom", "worker"], self.stage.folder, self._environment)
         try:
-            self.stage.until(lambda: len(store.find(queues=["email"])) >= attempts, STARTUP_TIMEOUT)
+            self.stage.until(
+                lambda: len({each.id for each in store.find(queues=["email"])}) >= mails, STARTUP_TIMEOUT
+            )
         finally:
             worker.terminate()
             worker.communicate(timeout=STARTUP_TIMEOUT)
@@ -87,7 +89,7 @@ def test_each_recipient_of_a_mail_has_an_answer_of_its_own(site):
     began = time.time()
     site.send("Ada <Ada@example.com>", "bob@example.com", "cyd@example.com")
     assert site.search("ada@example.com") == [("ready", "")]
-    attempts = site.work(attempts=3)
+    attempts = site.work(mails=3)
 
     sent = SENT if site.keeps_replies else "250 2.0.0"
     assert site.search("ADA@example.com") == [("consumed", sent)]
@@ -103,9 +105,10 @@ def test_each_recipient_of_a_mail_has_an_answer_of_its_own(site):
     site.command("erase", "ada@example.com", "--yes")
     assert site.search("ada@example.com") == []
 
-    site.command("erase", "cyd@example.com", "--yes")  # Its retry would count as the next attempt.
     site.send("ada@example.com")
-    site.work(attempts=len(HistoryStore(site.stage.broker, HistoryOptions()).find(queues=["email"])) + 1)
+    site.work(
+        mails=len({each.id for each in HistoryStore(site.stage.broker, HistoryOptions()).find(queues=["email"])}) + 1
+    )
     assert site.search("ada@example.com") == [("consumed", sent)]
 
 
@@ -120,7 +123,7 @@ def test_a_providers_api_answers_for_each_recipient(anywhere):
         backend = "anymail.backends.postmark.EmailBackend"
         site = Site(anywhere, f"EMAIL_QUEUE_BACKEND = {backend!r}\nANYMAIL = {api.anymail_settings()!r}")
         site.send("ada@example.com", "bob@example.com")
-        site.work(attempts=2)
+        site.work(mails=2)
     assert site.search("ada@example.com") == [
         ("consumed", "HTTP 200 sent as m-1" if site.keeps_replies else "HTTP 200")
     ]
@@ -131,7 +134,7 @@ def test_a_providers_api_answers_for_each_recipient(anywhere):
 
 def test_the_dashboard_answers_from_any_page_without_showing_the_mail(site, browser):
     site.send("ada@example.com", "bob@example.com")
-    site.work(attempts=2)
+    site.work(mails=2)
     dashboard = Dashboard(site.stage, "--app", "postroom.processors.email.queues")
     with browser.new_context() as context:
         context.set_default_timeout(TIMEOUT * 1000)

@@ -41,7 +41,7 @@ class Chat:
         assert self.server.stdout is not None
         self.port = int(self.server.stdout.readline().rpartition(":")[2])
 
-    def _start(self, *words: str) -> "subprocess.Popen[str]":
+    def _start(self, *words: str) -> subprocess.Popen[str]:
         command = [sys.executable, "manage.py", *words]
         return subprocess.Popen(
             command, cwd=ROOT / "examples" / "chat", env=self._environment, stdout=subprocess.PIPE, text=True

@@ -81,7 +81,7 @@ class Request:
     def has_outage(self) -> bool:
         return ("outage", "") in self.endpoint + self.stream + self.background
 
-    def smaller(self) -> Iterator["Request"]:
+    def smaller(self) -> Iterator[Request]:
         """Yields simpler versions of this request, for shrinking a failure."""
         for part in ("background", "stream", "endpoint"):
             steps = getattr(self, part)

@@ -339,8 +339,8 @@ class Tests(PostroomMixin, unittest.TestCase):
 def test_the_seed_of_a_test_that_fails_is_reported(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILING)
     words = ["-m", "pytest", "-p", "no:cacheprovider", "test_it.py"]
-    # Under CI pytest repeats what failed, whole, at the end.
-    env = {name: value for name, value in os.environ.items() if name not in ("CI", "BUILD_NUMBER")}
+    # Under CI, or with -vv, pytest repeats what failed, whole, at the end.
+    env = {name: value for name, value in os.environ.items() if name not in ("CI", "BUILD_NUMBER", "PYTEST_ADDOPTS")}
     result = forked.run(words, tmp_path, env)
     assert "2 failed" in result.stdout, result.stdout + result.stderr
     expected_text = (

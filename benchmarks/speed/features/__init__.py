@@ -92,7 +92,7 @@ def _scenes(kind: str, names: list[str]) -> Iterator[tuple[str, Scene]]:
 
 
 @contextmanager
-def _brokers(kind: str) -> Iterator[Iterator["str | rabbit.RabbitNode"]]:
+def _brokers(kind: str) -> Iterator[Iterator[str | rabbit.RabbitNode]]:
     with ExitStack() as stack:
         if kind == "postgresql":
             yield _databases(stack.enter_context(postgres.Postgres(fsync=True)))

@@ -27,7 +27,7 @@ class Row:
     """``measure`` runs once for each broker, in a new process and with an empty broker. If it has not returned after
     ``deadline`` seconds, it is killed, and the benchmark fails."""
 
-    measure: "Callable[[Trial], None]"
+    measure: Callable[[Trial], None]
     brokers: tuple[str, ...] = ("sqlite",)
     deadline: float = 90.0
 

@@ -10,7 +10,7 @@ MAIL_QUEUES = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
 
 
 class UserManager(BaseUserManager["User"]):
-    def create_user(self, email: str, name: str, password: str, **fields: Any) -> "User":
+    def create_user(self, email: str, name: str, password: str, **fields: Any) -> User:
         user = self.model(email=email.lower(), name=name, **fields)
         user.set_password(password)
         user.save(using=self._db)

@@ -24,7 +24,7 @@ class Admin(User):
     level: int = 1
 
 
-class Page(BaseModel, Generic[Item]):
+class Page(BaseModel, Generic[Item]):  # noqa: UP046
     items: list[Item]
 
 

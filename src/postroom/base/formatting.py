@@ -141,7 +141,7 @@ def format_time(seconds: float | None, zone: bool = False) -> str:
         time_format += " %Z"
     try:
         return time.strftime(time_format, time.localtime(seconds))
-    except (OverflowError, ValueError, OSError):  # another program may have written any number
+    except OverflowError, ValueError, OSError:  # another program may have written any number
         return UNKNOWN
 
 

@@ -53,7 +53,7 @@ class Problem(Struct, frozen=True):
     """The queues that are affected, the worst first, if one cause gives this problem to several."""
 
     @classmethod
-    def of_queue(cls, queue: str, level: Level, state: CheckState, what: str, remedy: str, **more: Any) -> "Problem":
+    def of_queue(cls, queue: str, level: Level, state: CheckState, what: str, remedy: str, **more: Any) -> Problem:
         """Returns a problem whose subject is the one queue that it affects. ``more`` has further fields."""
         return cls(level, state, queue, what, remedy, queue, **more)
 
@@ -89,7 +89,7 @@ class Problem(Struct, frozen=True):
         label = "Most frequent error" if len(self.errors) > 1 else "Error"
         return f"{self.description(private)} {label}: {without_bury_prefix(self.error)}"
 
-    def followed_by(self, sentence: str) -> "Problem":
+    def followed_by(self, sentence: str) -> Problem:
         """Returns a copy whose description ends with a further sentence."""
         private = self.private and f"{self.private} {sentence}"
         return structs.replace(self, what=f"{self.what} {sentence}", private=private)

@@ -46,10 +46,10 @@ class Broker(Publishing, Storage, ConsumerQuestions, Inspection, Administration,
     ``give_back`` and ``peek`` may increase it too, and ``reschedule`` and ``bury`` are not atomic: a crash can leave
     both the event and its copy."""
 
-    controls: "ControlStore | None" = None
+    controls: ControlStore | None = None
     """The limits and pauses that are set at run time. Only a broker that ``keeps_lines`` has them."""
 
-    file: "Path | None" = None
+    file: Path | None = None
     """The file that stores the queues, if there is one."""
 
     @property
@@ -65,7 +65,7 @@ class Broker(Publishing, Storage, ConsumerQuestions, Inspection, Administration,
         return event is not None and event.state is EventState.IN_HAND
 
     @abstractmethod
-    def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
+    def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
         """Returns an unopened session for one consumer. ``name`` appears in logs and in the broker's own tools."""
 
     @abstractmethod

@@ -34,7 +34,7 @@ def connect(
     publish_timeout: float = 5.0,
     has_database: bool = False,
     environment: str | None = None,
-) -> "Broker":
+) -> Broker:
     """Returns the broker for ``url``, which connects on first use. Raises SettingsError for an invalid URL, and
     Unsupported on Windows, unless the broker is in memory.
 

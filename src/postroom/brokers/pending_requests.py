@@ -23,7 +23,7 @@ class PendingRequests:
     def __init__(self) -> None:
         self._waiting: dict[str, Future[Reply]] = {}
 
-    def add(self, queue: str, identity: str, reply: "Future[Reply]") -> None:
+    def add(self, queue: str, identity: str, reply: Future[Reply]) -> None:
         """Registers the future for a request's reply. Raises NotPublished if too many requests are pending."""
         if len(self._waiting) >= MAX_PENDING:
             raise NotPublished(

@@ -79,7 +79,7 @@ class ReportQuestion(NamedTuple):
         return [flag for flag, is_set in flags.items() if is_set] + self.queues
 
     @classmethod
-    def from_words(cls, words: list[str]) -> "ReportQuestion":
+    def from_words(cls, words: list[str]) -> ReportQuestion:
         queues = [word for word in words if word not in (_ACCEPTS_MERGED, _WANTS_IDS)]
         return cls(queues, accepts_merged=_ACCEPTS_MERGED in words, wants_ids=_WANTS_IDS in words)
 

@@ -4,7 +4,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Generic, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import msgspec
 from msgspec import Struct
@@ -17,7 +17,6 @@ from .base import Broker
 
 log = logging.getLogger("postroom")
 
-T = TypeVar("T")
 
 MAX_REMEMBERED: Final = 1000
 """The number of recent ids among which a repeated entry is recognized."""
@@ -25,7 +24,7 @@ CLOCK_TOLERANCE: Final = 60.0
 """Seconds by which the clocks of a writer and the broker may differ. A reader that starts too late gets nothing."""
 
 
-class DecodedEntry(Struct, Generic[T], frozen=True):
+class DecodedEntry[T](Struct, frozen=True):
     """A decoded entry. ``appended`` is a Unix time."""
 
     id: str
@@ -34,7 +33,7 @@ class DecodedEntry(Struct, Generic[T], frozen=True):
     value: T
 
 
-class TypedStream(Generic[T]):
+class TypedStream[T]:
     """Appends and reads values of ``value_type``. Readers skip entries of another type, and an entry that was
     appended twice because its confirmation was lost. The methods raise BrokerError, and ``append`` PublishError."""
 
@@ -90,7 +89,7 @@ class TypedStream(Generic[T]):
         new record. Raises BrokerError also if the stream was replaced."""
         import asyncio
 
-        # Under gevent, Python 3.13 would fail at its exit when it joins a thread of asyncio.to_thread.
+        # Under gevent, Python would fail at its exit when it joins a thread of asyncio.to_thread.
         newest = await asyncio.wrap_future(in_background(lambda: self.broker.newest(self.name)))
         reader = await asyncio.wrap_future(in_background(lambda: self.broker.reader(self.name, None, float(age))))
         self._seen.clear()

@@ -142,13 +142,13 @@ class CeleryExtension(Extension):
         return move(self.app, url, queues, progress)
 
     @cached_property
-    def _runner(self) -> "TaskRunner":
+    def _runner(self) -> TaskRunner:
         from .worker import TaskRunner
 
         return TaskRunner(self.app, self._sender)
 
     @cached_property
-    def _sender(self) -> "Lifecycle":
+    def _sender(self) -> Lifecycle:
         """Stands for Celery's consumer in signals, also in a process that has started no worker, such as a test."""
         from .lifecycle import Lifecycle
 

@@ -17,7 +17,7 @@ def loaded_app(name: str) -> Celery | None:
     Returns None if there is neither."""
     try:
         named = _find_imported(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         # An application that was built on another thread need not be the current one.
         return next(filter(_is_the_projects, (_state.get_current_app(), *_state._get_active_apps())), None)
     return named if isinstance(named, Celery) else None

@@ -171,7 +171,7 @@ def _only_json(properties: Mapping[str, Any]) -> dict[str, Any]:
         if not isinstance(value, str | int | None):
             try:
                 json.dumps(value)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 continue
         kept[name] = value
     return kept

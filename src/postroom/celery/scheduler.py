@@ -23,7 +23,7 @@ def default_entries(app: Celery) -> dict[str, dict[str, Any]]:
     of results is left out if it would do nothing, as without a result backend."""
     try:
         backend, _ = backends.by_url(app.backend_cls or app.conf.result_backend, app.loader)
-    except (ImportError, ImproperlyConfigured):  # Celery raises this again when a task needs the backend
+    except ImportError, ImproperlyConfigured:  # Celery raises this again when a task needs the backend
         return {}
     if not isinstance(backend, type):  # a factory
         backend = type(app.backend)

@@ -136,7 +136,7 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
         _refuse_to_consume(queue)
 
     @property
-    def client(self) -> "_RedisClientStandIn":
+    def client(self) -> _RedisClientStandIn:
         """Stands for the Redis client. A function that tests for this attribute, and would then use a command that
         is missing, does not find it. So it skips its code for Redis, as it does on RabbitMQ."""
         caller = sys._getframe(1).f_code

@@ -8,6 +8,7 @@ from typing import Any
 
 from postroom.base.settings import DJANGO, Settings
 from postroom.base.system.child_processes import extend_python_path
+from postroom.base.system.files import is_absent
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
@@ -116,7 +117,7 @@ def _check_file(file: Path, current: Settings) -> None:
     if current.app is not None:
         return
     by_default = current.sources["broker"] == "default"
-    if not file.exists():
+    if is_absent(file):
         if by_default:
             raise PostroomError(
                 "which broker? There is no postroom.db in this folder. Name the application with --app MODULE (or "

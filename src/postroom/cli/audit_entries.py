@@ -20,7 +20,7 @@ def record(broker: Broker, args: Any, action: str, queue: str, what: str, *, key
     record_change(broker, command_actor(), action, queue, what, args.reason, key=key)
 
 
-def command_actor() -> "Actor":
+def command_actor() -> Actor:
     from postroom.operate.events.audit import Actor  # --help does without
 
     return Actor(_user(), "command")
@@ -32,5 +32,5 @@ def _user() -> str:
 
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # the user of a container may have no name
+    except KeyError, OSError:  # the user of a container may have no name
         return f"uid {os.getuid()}"

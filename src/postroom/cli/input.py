@@ -15,7 +15,7 @@ from .errors import UsageError
 class Parser(argparse.ArgumentParser):
     """Masks the passwords of URLs in its error messages, and keeps the paragraphs of its description apart."""
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         import shutil
         import textwrap
 
@@ -23,7 +23,7 @@ class Parser(argparse.ArgumentParser):
         paragraphs = (self.description or "").replace("``", "").split("\n\n")
         self.description = "\n\n".join(textwrap.fill(text, width, break_on_hyphens=False) for text in paragraphs)
         self.formatter_class = argparse.RawDescriptionHelpFormatter
-        return super().format_help()
+        return super().format_help(formatter)
 
     def error(self, message: str) -> NoReturn:
         super().error(masked(message))

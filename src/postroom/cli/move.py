@@ -15,6 +15,7 @@ from typing import Any
 from postroom.base.formatting import pluralize
 from postroom.base.pasted_settings import broker_url, check_bare
 from postroom.base.settings import names_database
+from postroom.base.system.files import is_absent
 from postroom.base.text.printable import safe, show
 from postroom.base.url import masked
 from postroom.brokers.base import Broker
@@ -63,7 +64,7 @@ def run(args: Any) -> None:
         raise PostroomError(f"{masked(url)} is the broker in use: --from names the other one")
     has_credentials = in_database or masked(url) != url
     source = new_broker(url, None if has_credentials else current.secrets)
-    if source.file is not None and not source.file.exists():
+    if source.file is not None and is_absent(source.file):
         raise PostroomError(f"there is no file {source.file}: correct the URL of --from")
     has_moved = False
     try:

@@ -39,7 +39,7 @@ class ProgressCounter:
         self._noun = noun
         self._shown = False
 
-    def __enter__(self) -> "ProgressCounter":
+    def __enter__(self) -> ProgressCounter:
         return self
 
     def __call__(self, number: int) -> None:

@@ -74,7 +74,7 @@ def run(args: Any) -> None:
             )
 
 
-def _show_activity(activity: "Activity", timeout: float | None) -> None:
+def _show_activity(activity: Activity, timeout: float | None) -> None:
     """Says what still runs. Raises PostroomError if a worker has not confirmed the pause, or if the command has
     waited in vain for ``timeout`` seconds."""
     for doubt in activity.unknown:

@@ -191,7 +191,7 @@ def _preview_and_apply(broker: Broker, query: SearchQuery, args: Any) -> int:
         scope = query.time_range.describe(queue)
         try:
             number = apply_action(broker, args.action, queue, marks)
-        except (PostroomError, KeyboardInterrupt):  # some events may have been changed
+        except PostroomError, KeyboardInterrupt:  # some events may have been changed
             record(broker, args, args.action, queue, f"{verb} jobs of {scope}, but not all")
             raise
         record(broker, args, args.action, queue, f"{verb} {pluralize(number, 'job')} of {scope}")

@@ -163,7 +163,7 @@ def celery_queues(names: str) -> list[str]:
     return queues
 
 
-def serve(args: Any, queues: "QueueSelection") -> int:
+def serve(args: Any, queues: QueueSelection) -> int:
     """Runs a consumer, and returns its exit status. With ``--json``, an error that ends it is logged as JSON too."""
     _check_options(args)
     try:
@@ -197,7 +197,7 @@ def _check_options(args: Any) -> None:
         require_watchfiles()
 
 
-def _run(args: Any, queues: "QueueSelection") -> int:
+def _run(args: Any, queues: QueueSelection) -> int:
     """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
     app = application_for(args)
     if args.loglevel is not None:

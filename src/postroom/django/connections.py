@@ -219,7 +219,7 @@ def _on_this_thread() -> Iterator[None]:
     return generator
 
 
-def _ending(use: "_ConnectionUse") -> Iterator[None]:
+def _ending(use: _ConnectionUse) -> Iterator[None]:
     try:
         yield
         refuse_uncommitted_writes(use.find_writes())
@@ -316,7 +316,7 @@ class _EventThread:
             cleaned.add_done_callback(lambda _: _idle.append(thread))
 
 
-def _begin(tenants: _Tenants) -> "_ConnectionUse":
+def _begin(tenants: _Tenants) -> _ConnectionUse:
     use = _ConnectionUse()
     for alias, tenant in tenants.items():
         connections[alias].set_tenant(*tenant)  # type: ignore[attr-defined]
@@ -324,7 +324,7 @@ def _begin(tenants: _Tenants) -> "_ConnectionUse":
     return use
 
 
-def _call(use: "Future[_ConnectionUse]", call: StatementScope, function: Callable[[], Any]) -> Any:
+def _call(use: Future[_ConnectionUse], call: StatementScope, function: Callable[[], Any]) -> Any:
     with call:
         use.result().change_scope()
         try:
@@ -461,7 +461,7 @@ class _ConnectionUse:
                 yield drivers.MariaDB(driver, partial(_open_second_connection, database))
 
 
-_checking_client: "weakref.WeakSet[Any]" = weakref.WeakSet()
+_checking_client: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def _open_second_connection(database: Any) -> AbstractContextManager[Any]:
@@ -524,5 +524,5 @@ def _is_ready(database: Any, succeeded: bool) -> bool:
         else:  # PyMySQL has this attribute. Other drivers do not tell
             idle = not getattr(driver, "server_status", 0) & IN_TRANSACTION
         return idle and not database.needs_rollback and (succeeded or not database.autocommit or database.is_usable())
-    except (Error, database.Database.Error):
+    except Error, database.Database.Error:
         return False

@@ -41,7 +41,7 @@ _names: dict[str, str] = {}
 _broker_locations: dict[str, tuple[str, ...]] = {}
 """By alias: the name, host and port of the database that is the broker."""
 
-_other_brokers: "dict[ConnectionTarget, Broker]" = {}
+_other_brokers: dict[ConnectionTarget, Broker] = {}
 """Brokers for connections of that alias that lead to other databases."""
 
 _MAX_OTHER_BROKERS: Final = 16
@@ -136,7 +136,7 @@ def transactions_for(its_alias: str, place: ConnectionTarget) -> Transactions | 
     return broker.transactions
 
 
-def _broker_at(database_alias: str, place: ConnectionTarget) -> "Broker":
+def _broker_at(database_alias: str, place: ConnectionTarget) -> Broker:
     namespace = settings().namespace or ""
 
     def url() -> str:
@@ -207,7 +207,7 @@ def _is_test_database(using: str) -> bool:
     return re.fullmatch(rf"{re.escape(for_tests)}(_\d+)?", name) is not None
 
 
-def _empty(broker: "Broker", queues: list[str]) -> None:
+def _empty(broker: Broker, queues: list[str]) -> None:
     for queue, figures in broker.all_figures(queues).items():
         if isinstance(figures, BrokerError):
             raise figures

@@ -37,7 +37,7 @@ class Migrations(Extension):
     """An unapplied migration of Postroom's apps is a problem. One of another app is a warning, because it may be
     meant to follow the deploy."""
 
-    def diagnose(self, broker: "Broker | None") -> Iterator[Finding]:
+    def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         if broker is None:  # Django's system checks must work without the database
             return
         try:
@@ -81,7 +81,7 @@ def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
 class WebOnlyDeclarations(Extension):
     """Imports the URLconf after the worker's modules, and warns of the jobs and signal receivers that this adds."""
 
-    def diagnose(self, broker: "Broker | None") -> Iterator[Finding]:
+    def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         if broker is None:  # Django's system checks may have imported the URLconf first.
             return
         if not getattr(settings, "ROOT_URLCONF", None):

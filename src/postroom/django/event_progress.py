@@ -91,7 +91,7 @@ def render_ready(queue: str, event_id: str) -> SafeString:
     return shown(queue, event_id, JobStatus("ready"))
 
 
-def shown(queue: str, event_id: str, status: "JobStatus") -> SafeString:
+def shown(queue: str, event_id: str, status: JobStatus) -> SafeString:
     """Renders the progress template, which a project may override."""
     fraction: float | None = None
     if status.phase == "succeeded":

@@ -3,7 +3,7 @@ from typing import Any
 from django.db import models
 
 
-class ExactText(models.CharField):  # type: ignore[type-arg]  # Django's fields take no type at run time
+class ExactText(models.CharField):
     """A CharField that is compared exactly. By default MariaDB and MySQL ignore case and accents."""
 
     def db_type(self, connection: Any) -> str:

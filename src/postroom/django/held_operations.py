@@ -25,7 +25,7 @@ from postroom.extend import QueueOperation, current
 
 log = logging.getLogger("postroom")
 
-_operations: "set[HeldOperation]" = set()
+_operations: set[HeldOperation] = set()
 
 
 class HeldOperation:

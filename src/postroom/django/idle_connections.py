@@ -17,7 +17,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
@@ -73,9 +73,6 @@ class ParkedConnection(ABC):
     @abstractmethod
     def abandon(self) -> None:
         """Gives it up in a forked child, without ending the parent's session."""
-
-
-P = TypeVar("P", bound=ParkedConnection)
 
 
 def prepare(database: Any) -> None:
@@ -139,7 +136,7 @@ def park(parked: ParkedConnection) -> None:
             close_idle()
 
 
-def claim_newest(kind: type[P], parameters: dict[str, Any]) -> P | None:
+def claim_newest[P: ParkedConnection](kind: type[P], parameters: dict[str, Any]) -> P | None:
     """Removes and returns the most recently parked connection of this kind with these parameters, if there is one."""
     for parked in reversed(_idle.copy()):
         if isinstance(parked, kind) and parked.parameters == parameters and _claim(parked):

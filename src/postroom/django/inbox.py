@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -13,8 +13,6 @@ from postroom.base.databases.tables import INBOX
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
-
-T = TypeVar("T")
 
 
 class DjangoInbox(SQLInbox):
@@ -65,7 +63,7 @@ class DjangoInbox(SQLInbox):
                 f"{INBOX}: run manage.py migrate --database {self._alias}"
             )
 
-    def _in_transaction(self, act: Callable[[Execute], T]) -> T:
+    def _in_transaction[T](self, act: Callable[[Execute], T]) -> T:
         with transaction.atomic(self._alias):
             return act(partial(execute, connections[self._alias]))
 

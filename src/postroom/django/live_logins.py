@@ -74,7 +74,7 @@ def revoke_on_flush(session: Any) -> None:
     session.aflush = lambda: sync_to_async(flush_and_revoke)()
 
 
-def _log_in(request: "HttpRequest | None", **_: object) -> None:
+def _log_in(request: HttpRequest | None, **_: object) -> None:
     if request is not None and hasattr(request, "session") and setting("live_audiences") is not None:
         request.session.setdefault(SESSION, secrets.token_urlsafe(9))  # it may log in a second time
 
@@ -148,6 +148,6 @@ def _has_broker() -> bool:
     """Returns whether the settings name a broker that this process may use. It does not connect."""
     try:
         broker()
-    except (SettingsError, Unsupported):  # The latter is raised on Windows.
+    except SettingsError, Unsupported:  # The latter is raised on Windows.
         return False
     return True

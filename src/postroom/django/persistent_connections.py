@@ -24,7 +24,7 @@ VENDORS: Final = ("postgresql", "mysql")
 _SETTINGS: Final = ("ENGINE", "NAME", "USER", "HOST", "PORT", "AUTOCOMMIT")
 """The settings that must be equal for a connection to be reused, beside ``OPTIONS`` and the time zone."""
 
-_have_connected: Final["weakref.WeakSet[Any]"] = weakref.WeakSet()
+_have_connected: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 """The wrappers that have opened a connection of their own. Only these take another one's, because Django and the
 receivers of ``connection_created`` also set up the wrapper when it connects."""
 

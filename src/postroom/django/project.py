@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 
-def postroom_programs() -> "Programs":
+def postroom_programs() -> Programs:
     """Returns how this project's programs are started, for ``postroom deploy``."""
     from .deployment import programs
 

@@ -24,7 +24,7 @@ ASSUMED_LAG: Final = 10.0
 CHECK_INTERVAL: Final = 0.1
 """The least seconds between two questions of one attempt to a replica."""
 
-_replicas: ContextVar["dict[tuple[str, str], _Replica] | None"] = ContextVar("postroom_replicas", default=None)
+_replicas: ContextVar[dict[tuple[str, str], _Replica] | None] = ContextVar("postroom_replicas", default=None)
 """What the running attempt knows of each replica, by its alias and that of its primary."""
 
 

@@ -2,16 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from typing import TypeVar
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections, router, transaction
 from django.db.models import Manager, Model, QuerySet
 
-M = TypeVar("M", bound=Model)
 
-
-def on_primary(rows: "Manager[M] | QuerySet[M]") -> "QuerySet[M]":
+def on_primary[M: Model](rows: Manager[M] | QuerySet[M]) -> QuerySet[M]:
     """Returns the rows as a queryset on the database that they are written to. Use it for each read that a decision
     depends on, because a replica may lag, and never sees the open transaction."""
     if not router.routers:

@@ -98,7 +98,7 @@ def read_notice(request: HttpRequest) -> Notice | None:
     """Returns the notice of the action that has redirected to this page, for ``postroom/notice.html``."""
     try:
         notice = msgspec.json.decode(base64.urlsafe_b64decode(request.COOKIES.get(COOKIE, "")), type=Notice)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         return None
     if notice.job_url and not url_has_allowed_host_and_scheme(notice.job_url, allowed_hosts=None):
         return None

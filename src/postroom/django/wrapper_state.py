@@ -95,7 +95,7 @@ class WrapperState:
         """Returns the attributes that were set, replaced or deleted, except for cached properties."""
         attributes = self._attributes
         saved = self._saved
-        if len(attributes) == self._size and all(map(is_, map(attributes.get, saved), saved.values())):
+        if len(attributes) == self._size and all(map(is_, map(attributes.get, saved), saved.values(), strict=False)):
             return {}  # the usual case, which this finds faster
         return {
             name: attributes.get(name, _MISSING)

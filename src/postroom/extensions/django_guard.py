@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class DjangoGuard(Extension):
     """Checks the broker's settings in any process that has imported Django."""
 
-    def on_connect(self, settings: Settings, broker: "Broker") -> None:
+    def on_connect(self, settings: Settings, broker: Broker) -> None:
         """Raises SettingsError if ``postroom.django`` is not installed, although the project has the setting
         ``POSTROOM`` or would use the default broker."""
         apps = getattr(imported("django.apps"), "apps", None)

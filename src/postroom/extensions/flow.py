@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial, wraps
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Final, Protocol, Unpack, cast, overload
 
 from msgspec import UNSET, UnsetType, structs
 
@@ -53,22 +53,15 @@ MAX_SIGNAL_THREADS: Final = 8
 StepPayload = ParallelCall | FlowNotification | FlowCancellation
 """Release 0.2 has sent notifications and cancellations through the queue of steps."""
 
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
-RunType = TypeVar("RunType")
-RunType_contra = TypeVar("RunType_contra", contravariant=True)
 
-
-class FlowFunction(ObserverMethods[R_co], Protocol[RunType_contra, P, R_co]):
+class FlowFunction[RunType, **P, R](ObserverMethods[R], Protocol):
     """A function that is decorated with ``@flow``. ``P`` are its parameters after the ``Run``."""
 
     queue: Queue[Any]
     __name__: str
     __qualname__: str
 
-    def __call__(self, run: RunType_contra, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, run: RunType, *args: P.args, **kwargs: P.kwargs) -> R: ...
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     def enqueue_many(self, payloads: Iterable[Any], /) -> list[str]: ...
@@ -151,7 +144,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     def __post_init__(self) -> None:
         self.check_queue(self.queue)
 
-    def __call__(self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
+    def __call__[RunType, **P, R](self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
         target = function_to_declare(target)
         with declaring_function(target):
             try:
@@ -247,16 +240,16 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         add_methods(job)
 
 
-class _FlowDecorator(Protocol[P]):
+class _FlowDecorator[**P](Protocol):
     @overload
-    def __call__(  # type: ignore[overload-overlap]  # P has a queue first, which is no function
+    def __call__[RunType, **Q, R](  # type: ignore[overload-overlap]  # P has a queue first, which is no function
         self, function: Callable[Concatenate[RunType, Q], R], /
     ) -> FlowFunction[RunType, Q, R]: ...
     @overload
     def __call__(self, *given: P.args, **options: P.kwargs) -> DeclareFlow: ...
 
 
-def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _FlowDecorator[P]:
+def _also_without_parentheses[**P](declare: Callable[P, DeclareFlow]) -> _FlowDecorator[P]:
     @wraps(declare, updated=())
     def declaring(*given: Any, **options: Any) -> Any:
         declare_with: Callable[..., DeclareFlow] = declare

@@ -95,7 +95,7 @@ class Output:
             await asyncio.sleep(reading.pause())
         reading.raise_failure()
 
-    def _begin(self) -> "_OutputCursor":
+    def _begin(self) -> _OutputCursor:
         rows = OutputRows(results(self._queue).table, self._queue, self._wait.event_id)
         return _OutputCursor(rows, self._wait, *self._position)
 

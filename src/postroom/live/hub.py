@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import urlsplit
 
 from postroom.base.policy.retry import backoff
@@ -31,7 +31,6 @@ from .window import REPEATS_WITHIN, PositionAhead, StreamEvent, Window
 
 log = logging.getLogger("postroom.live")
 
-T = TypeVar("T")
 
 KEEP_ALIVE: Final = 25.0  # seconds; proxies close what is silent for 60
 READ_BACK: Final = 20_000  # entries that clients can resume from right after a start
@@ -140,7 +139,7 @@ class Hub:
             await self._reader.close()
         self._reader, self._window = reader, window
 
-    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Returns the result of ``attempt``, retrying after each BrokerError. At startup, raises permanent errors."""
         for failures in itertools.count(1):
             try:

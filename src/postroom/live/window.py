@@ -150,7 +150,7 @@ def _event(entry: Entry, position: str) -> StreamEvent | None:
         msgspec.json.decode(data, type=msgspec.Raw)
         if b"\n" in data or b"\r" in data:  # would end it before its time in an event stream
             data = msgspec.json.format(data, indent=-1)
-    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
+    except UnicodeDecodeError, msgspec.DecodeError, RecursionError:
         return None
     return StreamEvent(
         entry.offset, position, tuple(map(sys.intern, to.split())), key if isinstance(key, str) else None, data

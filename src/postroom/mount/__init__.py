@@ -7,7 +7,7 @@ A *route* is a path that this package adds to an application, and a *visitor* is
 import inspect
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from postroom.base.system.libraries import is_instance
 from postroom.errors import PostroomError
@@ -18,10 +18,8 @@ from .route import Guard, HttpRoute
 
 __all__ = ["mount_dashboard", "mount_live"]
 
-App = TypeVar("App")
 
-
-def mount_dashboard(
+def mount_dashboard[App](
     app: App,
     prefix: str,
     *,
@@ -59,7 +57,7 @@ def mount_dashboard(
     return cast(App, _mount(app, [HttpRoute(_validate_prefix(prefix), None, dashboard.answer, user)]))
 
 
-def mount_live(
+def mount_live[App](
     app: App,
     prefix: str,
     *,

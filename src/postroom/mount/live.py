@@ -84,7 +84,7 @@ class Live:
         audiences = {*grant.audiences, own_audience(grant.user)}
         return audiences.issuperset(claims.audiences) and set(grant.queues).issuperset(claims.queues)
 
-    def _claims(self, request: Request) -> "Claims | None":
+    def _claims(self, request: Request) -> Claims | None:
         """Returns the claims of the request's token, or None if it has no valid one, which the server then says."""
         from postroom.live.token import HEADER, BadToken, check, choose_token
 
@@ -95,7 +95,7 @@ class Live:
         except BadToken:
             return None
 
-    def _grant(self, request: Request, scope: "Scope") -> "Grant | None":
+    def _grant(self, request: Request, scope: Scope) -> Grant | None:
         """Returns what the user may do in this scope, or None if the user is not logged in or has no audience."""
         from postroom.live.grant import Grant, with_scope
         from postroom.live.page import queue_names

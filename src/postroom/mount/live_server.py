@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -29,7 +29,6 @@ from .route import Request, Response, plain
 
 log = logging.getLogger("postroom.live")
 
-T = TypeVar("T")
 
 STREAM_LIFETIME: Final = 25.0
 """Seconds after which a stream ends, and the browser resumes. A web server that stops waits for its responses, and
@@ -61,7 +60,7 @@ class MountedServer:
         """Makes the server end soon."""
         self._stopped = True
 
-    def _call(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def _call[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Runs ``work`` on the server's loop, without the context variables of the application's request."""
         return Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
 

@@ -35,7 +35,7 @@ def id_of(user: Any) -> str:
     return user_id
 
 
-def _fields(user: Any) -> "UserFields":
+def _fields(user: Any) -> UserFields:
     from postroom.live.users import UserFields  # a mount imports nothing before the first request
 
     return UserFields(user)

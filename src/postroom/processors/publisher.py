@@ -6,7 +6,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 from uuid import uuid4
 
 from postroom import Queue, queue_json_publish
@@ -20,10 +20,8 @@ EXIT_RETRY_TIMEOUT = 10.0
 EXIT_RETRY_INTERVAL = 0.5
 """Seconds between those attempts."""
 
-T = TypeVar("T")
 
-
-class BackgroundPublisher(ABC, Generic[T]):
+class BackgroundPublisher[T](ABC):
     """Publishes what ``take`` returns from a background thread, every ``period`` seconds and at process exit.
 
     A subclass collects the data, and calls ``start`` whenever it has something to publish."""

@@ -11,5 +11,5 @@ def parse_retry_after(value: str) -> float | None:
         if value.isdecimal():
             return float(value)
         return max(0.0, (parsedate_to_datetime(value) - datetime.now(UTC)).total_seconds())
-    except (TypeError, ValueError):  # no date, or a date without a time zone
+    except TypeError, ValueError:  # no date, or a date without a time zone
         return None

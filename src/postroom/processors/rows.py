@@ -1,19 +1,17 @@
 """Locks rows that several workers update, erases rows that contain a value, and deletes expired rows."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db import connections, router
 from django.db.models import BinaryField, F, Model, QuerySet
 
 from postroom.django.toolkit import Value, on_primary
 
-M = TypeVar("M", bound=Model)
-
 DELETE_BATCH_SIZE: Final = 250
 
 
-def lock(model: type[M], rows: Iterable[M]) -> list[M]:
+def lock[M: Model](model: type[M], rows: Iterable[M]) -> list[M]:
     """Inserts those of the rows that do not exist yet, locks all until the transaction ends, and returns them as
     stored. Rows are locked in the order of their primary keys, so that two workers cannot deadlock."""
     ordered = sorted(rows, key=lambda row: str(row.pk))
@@ -42,7 +40,7 @@ def lock_sqlite(model: type[Model]) -> None:
         model._base_manager.filter(pk__isnull=True).update(**{key: F(key)})  # It changes no row.
 
 
-def erase_rows(model: type[M], column: str, value: Value, delete: bool) -> int:
+def erase_rows[M: Model](model: type[M], column: str, value: Value, delete: bool) -> int:
     """Returns the number of rows whose ``column`` (text or JSON) contains the value, and deletes them if ``delete``
     is true."""
     rows = on_primary(model._default_manager)

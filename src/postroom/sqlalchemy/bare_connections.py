@@ -15,7 +15,7 @@ from .writes import TransactionMark, moments
 
 _BARE: Final = "_postroom_transaction"
 
-_begun: Final["ContextVar[tuple[weakref.ref[BareTransaction], ...]]"] = ContextVar("postroom_connections", default=())
+_begun: Final[ContextVar[tuple[weakref.ref[BareTransaction], ...]]] = ContextVar("postroom_connections", default=())
 
 
 class StandIn(Session):

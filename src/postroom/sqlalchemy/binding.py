@@ -73,7 +73,7 @@ class Binding:
         return engine
 
     @property
-    def async_engine(self) -> "AsyncEngine | None":
+    def async_engine(self) -> AsyncEngine | None:
         """The application's async engine, or None if it has bound only a blocking one."""
         if self._async is None:
             return None
@@ -159,7 +159,7 @@ class Binding:
         factory: Callable[..., Session] = getattr(source, "session_factory", source)
         return factory(**options)
 
-    def new_async_session(self, **options: Any) -> "AsyncSession":
+    def new_async_session(self, **options: Any) -> AsyncSession:
         """Returns a new async session, from the application's factory if it has bound one. Raises SettingsError."""
         if self._async is None:
             raise SettingsError("no async engine is bound: pass one to postroom.sqlalchemy.bind() too")

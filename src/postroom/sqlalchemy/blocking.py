@@ -4,7 +4,6 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
-from typing import TypeVar
 
 from sqlalchemy.orm import Session
 
@@ -14,20 +13,18 @@ from postroom.extend import StatementScope
 from .binding import binds_in
 from .internals import in_greenlet, run_in_greenlet, wait_in_greenlet
 
-T = TypeVar("T")
-
 
 def can_wait() -> bool:
     """Returns whether this is blocking code that SQLAlchemy runs on an event loop, such as a listener."""
     return asyncio._get_running_loop() is not None and in_greenlet()
 
 
-def call_blocking(act: Callable[[], T]) -> T:
+def call_blocking[T](act: Callable[[], T]) -> T:
     """Calls a function that blocks. Where ``can_wait`` is true it runs on a thread, and the event loop goes on."""
     return wait_in_greenlet(in_thread(act)) if can_wait() else act()
 
 
-def in_thread(act: Callable[[], T]) -> Awaitable[T]:
+def in_thread[T](act: Callable[[], T]) -> Awaitable[T]:
     """Starts a function on another thread, and returns an awaitable for its result. If the task is cancelled, the
     function and its statements go on."""
     loop = asyncio.get_running_loop()
@@ -37,7 +34,7 @@ def in_thread(act: Callable[[], T]) -> Awaitable[T]:
     return asyncio.shield(loop.run_in_executor(threads, context.run, act))
 
 
-async def call_on_session(session: Session | None, act: Callable[[], T]) -> T:
+async def call_on_session[T](session: Session | None, act: Callable[[], T]) -> T:
     """Returns ``act()``, which may use the session's connections. In a transaction it runs in a greenlet for an async
     driver, and on a thread for a blocking one other than SQLite's. Otherwise it is called directly."""
     if session is None or not session.in_transaction():

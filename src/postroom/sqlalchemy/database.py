@@ -5,7 +5,7 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy.orm import Session
 
@@ -46,8 +46,6 @@ from .sessions import SessionScope, SessionUse
 from .tracking import track_sessions
 from .version import refuse_old_version
 from .writes import Evidence, writes_of
-
-T = TypeVar("T")
 
 
 def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
@@ -226,13 +224,13 @@ class SQLAlchemyDatabase:
     def bind_in(self, session: Any) -> Any:
         return self.binding.bind_in(session)
 
-    def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
+    def for_thread[T](self, act: Callable[[], T]) -> Callable[[], T]:
         return sessions.for_thread(act, sessions.candidates(self.binding))
 
-    def call_in_transaction(self, act: Callable[[], T]) -> Awaitable[T]:
+    def call_in_transaction[T](self, act: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(self.for_thread(act))
 
-    def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    def for_task[T](self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         return sessions.for_task(start, self.binding)
 
     can_wait = staticmethod(blocking.can_wait)
@@ -244,7 +242,7 @@ class SQLAlchemyDatabase:
     def around_async_step(self) -> AbstractAsyncContextManager[object]:
         return scopes.async_scope(SessionScope(is_long=True))
 
-    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
+    def call_in_thread[T](self, act: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(act)
 
     def open_transactions(self) -> int:

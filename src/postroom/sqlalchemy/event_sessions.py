@@ -31,7 +31,7 @@ log = logging.getLogger("postroom")
 Ending = tuple[Session, Callable[[], None]]
 """A session, and the function that closes it or rolls it back."""
 
-running: Final[ContextVar["EventSessions | None"]] = ContextVar("postroom_event_sessions", default=None)
+running: Final[ContextVar[EventSessions | None]] = ContextVar("postroom_event_sessions", default=None)
 
 
 class EventSessions:

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, exc
 from sqlalchemy.orm import Session
@@ -26,8 +26,6 @@ from .statements import connected, execute, make_tables, source_of
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
 
-T = TypeVar("T")
-
 
 def current_session() -> Session:
     """Returns the session of the running ``once=True`` job, or of the function that ``run.once`` has called. Its
@@ -45,7 +43,7 @@ def current_session() -> Session:
     return session
 
 
-def current_async_session() -> "AsyncSession":
+def current_async_session() -> AsyncSession:
     """Does what ``current_session`` does, for an async job or step."""
     session: AsyncSession | Session = _session("current_async_session")
     if isinstance(session, Session):
@@ -104,7 +102,7 @@ class SQLAlchemyInbox(SQLInbox):
             )
         return bool(uses)
 
-    def _in_transaction(self, act: Callable[[Execute], T]) -> T:
+    def _in_transaction[T](self, act: Callable[[Execute], T]) -> T:
         is_connected = False
 
         def run(connection: Connection) -> T:
@@ -122,7 +120,7 @@ class SQLAlchemyInbox(SQLInbox):
                 f"{self._database} has no free connection: {error}", after=random.uniform(0.1, 1.0)
             ) from error
 
-    def _with_session(self, shared: SharedTransaction, act: Callable[[], T]) -> T:
+    def _with_session[T](self, shared: SharedTransaction, act: Callable[[], T]) -> T:
         """Calls ``act`` with a new session, which publishes join, and which the bound scoped session returns."""
         bare_connections.forget(shared.connection)
         is_async = shared.connection.dialect.is_async

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cache, wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, Transaction, util
 from sqlalchemy.orm import Session, SessionTransaction
@@ -17,8 +17,6 @@ from sqlalchemy.orm.session import _sessions
 from sqlalchemy.util import concurrency
 
 from postroom.base.system.libraries import imported
-
-T = TypeVar("T")
 
 Around = Callable[[Any, Callable[[], Any]], Any]
 """Runs in the place of a method. It receives the object, and a function that calls the method."""
@@ -103,11 +101,11 @@ def in_greenlet() -> bool:
     return "greenlet" in sys.modules and concurrency.in_greenlet()
 
 
-async def run_in_greenlet(act: Callable[[], T]) -> T:
+async def run_in_greenlet[T](act: Callable[[], T]) -> T:
     return await util.greenlet_spawn(act)
 
 
-def wait_in_greenlet(awaitable: Awaitable[T]) -> T:
+def wait_in_greenlet[T](awaitable: Awaitable[T]) -> T:
     result: T = (getattr(util, "await_", None) or util.await_only)(awaitable)  # version 2.0 has only the second
     return result
 

@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 from sqlalchemy import Connection
@@ -36,7 +36,6 @@ from .writes import Evidence, moments, writes_of
 
 log = logging.getLogger("postroom")
 
-T = TypeVar("T")
 
 _USE: Final = "postroom.use"
 
@@ -312,7 +311,7 @@ def among(uses: tuple[SessionUse, ...] | None) -> Iterator[None]:
             _entries.reset(entries)
 
 
-def for_thread(act: Callable[[], T], uses: Sequence[SessionUse]) -> Callable[[], T]:
+def for_thread[T](act: Callable[[], T], uses: Sequence[SessionUse]) -> Callable[[], T]:
     """Returns a function for another thread to call. It calls ``act`` so that its publishes join these sessions."""
     called_in = _called_in.get() or _first_of(uses)
 
@@ -323,7 +322,7 @@ def for_thread(act: Callable[[], T], uses: Sequence[SessionUse]) -> Callable[[],
     return call
 
 
-def for_task(start: Callable[[], Awaitable[T]], binding: Binding) -> Coroutine[Any, Any, T]:
+def for_task[T](start: Callable[[], Awaitable[T]], binding: Binding) -> Coroutine[Any, Any, T]:
     """Returns a coroutine that awaits ``start()``. Its publishes join the caller's sessions even if another task runs
     it."""
     try:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
@@ -32,12 +32,10 @@ from .binding import Binding
 from .internals import BorrowedConnection, intercept_connections, is_autocommit
 from .writes import BOOKKEEPING, Evidence, TransactionMark, evidence_of
 
-T = TypeVar("T")
-
-_current: ContextVar["SharedTransaction | None"] = ContextVar("postroom_shared_transaction", default=None)
+_current: ContextVar[SharedTransaction | None] = ContextVar("postroom_shared_transaction", default=None)
 
 
-def current_transaction() -> "SharedTransaction | None":
+def current_transaction() -> SharedTransaction | None:
     """Returns the shared transaction of this context, or None if there is none or it has ended. A task that a handler
     has started may outlive the transaction."""
     transaction = _current.get()
@@ -66,7 +64,7 @@ class SharedTransaction:
         self._mark = TransactionMark(connection)  # where the turn of that guest has begun
         self._outsiders: dict[Connection, TransactionMark] = {}
 
-    def run(self, act: Callable[[], T]) -> T:
+    def run[T](self, act: Callable[[], T]) -> T:
         """Calls ``act`` in the transaction, and returns its result. Unless it raises, this commits and runs the
         ``after_commit`` callbacks, which a nested transaction leaves to the outer one."""
         _intercept_connections()
@@ -148,7 +146,7 @@ class SharedTransaction:
 
     # What the guests do
 
-    def enter(self, guest: "GuestConnection") -> None:
+    def enter(self, guest: GuestConnection) -> None:
         self._guests = [other for other in self._guests if not other.closed] + [guest]
 
     def dismiss_guests(self) -> None:
@@ -160,7 +158,7 @@ class SharedTransaction:
             return self.connection.shared.savepoint_name()
         return f"postroom_{next(self._savepoints)}"
 
-    def before_statement(self, guest: "GuestConnection") -> None:
+    def before_statement(self, guest: GuestConnection) -> None:
         """Begins the guest's turn if necessary, and sets its savepoint if it has none."""
         if guest is not self._latest or guest not in self._open:
             self._end_turn()
@@ -173,13 +171,13 @@ class SharedTransaction:
             self._open.append(guest)
             self._execute(f"SAVEPOINT {guest.savepoint}")
 
-    def has_written(self, guest: "GuestConnection") -> bool:
+    def has_written(self, guest: GuestConnection) -> bool:
         """Returns whether the guest has uncommitted writes."""
         if guest is self._latest:
             self._end_turn()
         return guest in self._open and guest.is_writer
 
-    def commit(self, guest: "GuestConnection") -> None:
+    def commit(self, guest: GuestConnection) -> None:
         """Keeps the guest's writes, and releases its savepoint unless other guests still need theirs."""
         if guest not in self._open:
             return
@@ -191,7 +189,7 @@ class SharedTransaction:
         if self._remove_open_guest(guest) and not self.is_ending:
             self._execute(f"RELEASE SAVEPOINT {guest.savepoint}")
 
-    def roll_back(self, guest: "GuestConnection") -> None:
+    def roll_back(self, guest: GuestConnection) -> None:
         """Undoes the guest's writes. If that would also undo another guest's, sets ``failure`` instead."""
         if guest not in self._open:
             return
@@ -222,7 +220,7 @@ class SharedTransaction:
             for later in self._open[self._open.index(guest) + 1 :]:
                 later.is_entangled = True
 
-    def _remove_open_guest(self, guest: "GuestConnection") -> bool:
+    def _remove_open_guest(self, guest: GuestConnection) -> bool:
         """Removes a guest from the open ones, and returns whether its savepoint can be ended, which also ends all
         later ones. It can if no other guest has run a statement since, or if only this one has written. Other guests
         may have set savepoints of their own."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine
@@ -16,8 +16,6 @@ from .binding import Binding
 from .internals import in_greenlet
 from .tables import create_tables, create_temporary_tables
 from .writes import BOOKKEEPING
-
-T = TypeVar("T")
 
 _PLACEHOLDERS: Final = {"qmark": "?", "numeric_dollar": "${}"}
 # PostgreSQL's insufficient_privilege, and MySQL's ER_DBACCESS_DENIED_ERROR and ER_TABLEACCESS_DENIED_ERROR.
@@ -40,7 +38,7 @@ def source_of(binding: Binding) -> Engine | Connection:
     return binding.blocking_engine
 
 
-def connected(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
+def connected[T](source: Engine | Connection, act: Callable[[Connection], T]) -> T:
     """Calls ``act`` with a connection from ``source``, and returns its result. It first creates Postroom's missing
     tables, as temporary ones if ``source`` is a test's connection."""
     if (test_relay := current().test_relay) is not None and source.dialect.is_async and not in_greenlet():
@@ -54,7 +52,7 @@ def connected(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
         return act(connection)
 
 
-def committed(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
+def committed[T](source: Engine | Connection, act: Callable[[Connection], T]) -> T:
     """Does what ``connected`` does, and commits unless the transaction belongs to a test."""
 
     def commit(connection: Connection) -> T:

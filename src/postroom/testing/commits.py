@@ -12,7 +12,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from postroom.base.system.libraries import imported
 from postroom.core.outbox.rows import OutboxRow, Transaction
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from .commits_sqlalchemy import SQLAlchemyWatcher
 
 log = logging.getLogger("postroom")
-
-T = TypeVar("T")
 
 
 class Commits:
@@ -67,7 +65,7 @@ class Commits:
     def database(self, binding: Any) -> Any:
         return self._of_sqlalchemy().database(binding)
 
-    def on_loop(self, act: Callable[[], T]) -> T:
+    def on_loop[T](self, act: Callable[[], T]) -> T:
         return self._of_sqlalchemy().on_loop(act)
 
     def publish(self) -> None:
@@ -107,7 +105,7 @@ class Commits:
     def end(self) -> None:
         self._at_end.close()
 
-    def _of_sqlalchemy(self) -> "SQLAlchemyWatcher":
+    def _of_sqlalchemy(self) -> SQLAlchemyWatcher:
         from .commits_sqlalchemy import SQLAlchemyWatcher
 
         with self._lock:

@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
@@ -23,8 +23,6 @@ from postroom.sqlalchemy.binding import Binding
 from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit, new_greenlet
 
 from .outbox_write import OutboxWrite, next_number
-
-T = TypeVar("T")
 
 
 class SQLAlchemyWatcher:
@@ -74,7 +72,7 @@ class SQLAlchemyWatcher:
             return None
         return min(self._engines, key=lambda engine: engine.dialect.is_async != is_async, default=None)
 
-    def on_loop(self, act: Callable[[], T]) -> T:
+    def on_loop[T](self, act: Callable[[], T]) -> T:
         loop = awaiting.get() or self._loop
         if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
             raise PostroomError(
@@ -107,7 +105,7 @@ class SQLAlchemyWatcher:
             watched.failed(aborts=aborts)
 
 
-def _call_with(loop: HandlerLoop, act: Callable[[], T]) -> T:
+def _call_with[T](loop: HandlerLoop, act: Callable[[], T]) -> T:
     """Calls ``act`` in a greenlet on this thread, and returns its result. Only what SQLAlchemy awaits runs on
     ``loop``, so ``act`` may block, as in production."""
     caller = new_greenlet(act)

@@ -48,7 +48,7 @@ MAX_RUNS = 10_000
 """After so many runs of handlers, a drain assumes that it would never end."""
 ERRORS = (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER)
 
-running_drain: "ContextVar[Drain]" = ContextVar("postroom_drain")
+running_drain: ContextVar[Drain] = ContextVar("postroom_drain")
 
 
 class NotConsumed(PostroomError):

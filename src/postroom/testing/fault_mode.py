@@ -6,13 +6,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ContextDecorator
 from types import TracebackType
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from msgspec import Struct
 
 from postroom.errors import PostroomError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_TRIES = {"twice": 1, "out_of_order": 3, "late": 1, "crashed": 2}
 """How often each fault is tried on one event, so that a drain ends even if the probability is 1."""
@@ -57,7 +55,7 @@ class Faults(ContextDecorator):
         ValueError: A probability is out of range, or all are 0.
     """
 
-    active: "ClassVar[Faults | None]" = None  # whose ``with`` statement runs
+    active: ClassVar[Faults | None] = None  # whose ``with`` statement runs
 
     def __init__(
         self,
@@ -99,7 +97,7 @@ class Faults(ContextDecorator):
         if error is not None:
             error.add_note(latest)
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Decorates a plain function. Raises TypeError for other functions, whose body would run outside."""
         if not inspect.isfunction(function) or inspect.iscoroutinefunction(function):
             raise TypeError("faults() decorates synchronous functions; in an async one use `with faults(…):`")

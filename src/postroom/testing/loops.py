@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import Context
 from functools import cache, partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from postroom.base.system.threads import call_into_future
 from postroom.core.executor.callers_loop import CallersLoop, cancel_other_tasks
@@ -17,8 +17,6 @@ from postroom.core.runtime.handler_loop import HandlerLoop, awaiting, current_lo
 from postroom.core.runtime.runtime import current
 
 from .application import django_is_used
-
-T = TypeVar("T")
 
 _drains: list[None] = []  # an item for each drain that uses the lasting loop; several threads may send requests
 
@@ -80,7 +78,7 @@ class DjangoLoop(HandlerLoop):
 
         return consume
 
-    def begin(self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> "Future[T]":
+    def begin[T](self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> Future[T]:
         from asgiref.sync import AsyncToSync
 
         async def run() -> T:
@@ -89,7 +87,7 @@ class DjangoLoop(HandlerLoop):
 
         return super().begin(run, context)
 
-    def submit(self, function: Callable[..., T], *arguments: Any) -> "Future[T]":
+    def submit[T](self, function: Callable[..., T], *arguments: Any) -> Future[T]:
         """Queues a call for the waiting thread. ``sync_to_async`` uses this as the method of an executor."""
         future: Future[T] = Future()
 
@@ -100,7 +98,7 @@ class DjangoLoop(HandlerLoop):
         self._calls.put(call)
         return future
 
-    def wait(self, future: "Future[Any]") -> None:
+    def wait(self, future: Future[Any]) -> None:
         future.add_done_callback(lambda _: self._calls.put(lambda: None))
         while not future.done():
             self._calls.get()()

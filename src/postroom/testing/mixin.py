@@ -6,12 +6,11 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.system.windows import IS_WINDOWS, refuse_windows
+lazy from postroom.core.queues.queue import QueueLike
 
-if TYPE_CHECKING:
-    from postroom.core.queues.queue import QueueLike
-
-    from .drained import Drained
-    from .room import LiveEvent, LiveOutcome, Room
+lazy from .drained import Drained
+lazy from .room import LiveEvent, LiveOutcome, Room, current_room, open_room, set_eager
+lazy from .setup_room import open_setup_room
 
 
 class PostroomMixin:
@@ -42,8 +41,6 @@ class PostroomMixin:
         def __setattr__(self, name: str, value: Any) -> None:
             super().__setattr__(name, value)
             if name == "eager" and isinstance(value, bool):
-                from .room import set_eager
-
                 set_eager(value)
 
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult | None:
@@ -52,22 +49,20 @@ class PostroomMixin:
         if IS_WINDOWS:
             self.setUp = refuse_windows  # an exception here would end the whole run instead of this test
             return super().run(result)  # type: ignore[misc,no-any-return]
-        from .room import open_room
-
         with open_room() as room:
             if isinstance(self.eager, bool):
                 room.eager = self.eager
             return super().run(result)  # type: ignore[misc,no-any-return]
 
-    def published(self, queue: "QueueLike") -> list[Any]:
+    def published(self, queue: QueueLike) -> list[Any]:
         """Returns the jobs that the test has enqueued on this queue. See ``PostroomFixture.published``."""
         return _room().published(queue)
 
-    def live_events(self) -> "list[LiveEvent]":
+    def live_events(self) -> list[LiveEvent]:
         """Returns the live events that the test has sent. See ``PostroomFixture.live_events``."""
         return _room().live_events()
 
-    def outcomes(self) -> "list[LiveOutcome]":
+    def outcomes(self) -> list[LiveOutcome]:
         """Returns the outcomes that were sent to pages. See ``PostroomFixture.outcomes``."""
         return _room().outcomes()
 
@@ -75,21 +70,19 @@ class PostroomMixin:
         """Returns the users whose live connections the test has revoked. See ``PostroomFixture.revoked``."""
         return _room().revoked()
 
-    def drain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
+    def drain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """Runs the jobs that are waiting. See ``PostroomFixture.drain``."""
         return _room().drain(raises=raises, timeouts=timeouts)
 
-    async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
+    async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """Runs the jobs that are waiting. See ``PostroomFixture.adrain``."""
         return await _room().adrain(raises=raises, timeouts=timeouts)
 
-    def advance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> "Drained":
+    def advance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the clock forward, and runs the jobs that become due. See ``PostroomFixture.advance``."""
         return _room().advance(duration, raises=raises, schedules=schedules)
 
-    async def aadvance(
-        self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True
-    ) -> "Drained":
+    async def aadvance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the clock forward, and runs the jobs that become due. See ``PostroomFixture.aadvance``."""
         return await _room().aadvance(duration, raises=raises, schedules=schedules)
 
@@ -100,8 +93,6 @@ def _run_in_setup_room(owner: Any, name: str) -> None:
 
     @wraps(getattr(owner, name))
     def wrapper(cls: Any, *arguments: Any, **options: Any) -> Any:
-        from .setup_room import open_setup_room
-
         method = getattr(super(owner, cls), name) if own_method is None else own_method.__get__(None, cls)
         with open_setup_room(eager=cls.eager if isinstance(cls.eager, bool) else None):
             return method(*arguments, **options)
@@ -109,8 +100,6 @@ def _run_in_setup_room(owner: Any, name: str) -> None:
     setattr(owner, name, classmethod(wrapper))
 
 
-def _room() -> "Room":
+def _room() -> Room:
     # Not an attribute of the test, because Django's parallel runner pickles failed tests.
-    from .room import current_room
-
     return current_room()

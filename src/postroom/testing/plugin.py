@@ -101,7 +101,7 @@ def _is_enabled(enabled: bool = True) -> bool:
 
 
 @pytest.fixture
-def postroom(request: pytest.FixtureRequest) -> "Iterator[PostroomFixture]":
+def postroom(request: pytest.FixtureRequest) -> Iterator[PostroomFixture]:
     """Replaces the broker by empty queues in memory. Has ``published``, ``drain`` and ``advance``."""
     refuse_windows()
     from .room import open_room
@@ -115,7 +115,7 @@ def postroom(request: pytest.FixtureRequest) -> "Iterator[PostroomFixture]":
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(call: pytest.CallInfo[Any]) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(call: pytest.CallInfo[Any]) -> Generator[None, Any]:
     """Adds the simulated faults and their seed to the report of a test that fails after its ``with faults(…)`` has
     ended. Forgets those of the previous test during setup."""
     report = (yield).get_result()

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 from msgspec import Struct
 
@@ -44,8 +44,6 @@ from .lasting_drain import LastingDrain
 from .schedules import InlineSchedules
 from .transaction import ClassTransaction, TestTransaction
 from .workers import InlineWorkers
-
-P = TypeVar("P")
 
 URL = TEST_BROKER
 VARIABLE = "POSTROOM_BROKER"
@@ -107,7 +105,7 @@ class PostroomFixture:
         self._workers.is_eager = is_eager
 
     @overload
-    def published(self, queue: Queue[P]) -> list[P]: ...
+    def published[P](self, queue: Queue[P]) -> list[P]: ...
     @overload
     def published(self, queue: QueueLike) -> list[Any]: ...
     def published(self, queue: QueueLike) -> list[Any]:

@@ -128,7 +128,7 @@ class _AdminSchedules:
 
         try:
             times = list(Schedule._default_manager.filter(enabled=True).values_list("next", flat=True))
-        except (AssertionError, RuntimeError):  # SimpleTestCase or pytest-django denies this test the database.
+        except AssertionError, RuntimeError:  # SimpleTestCase or pytest-django denies this test the database.
             return []
         return [due.timestamp() for due in times]
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from contextvars import copy_context
-from typing import TypeVar
 
 from postroom.base.settings import HistoryOptions
 from postroom.base.system.libraries import imported
@@ -20,8 +19,6 @@ from postroom.core.runtime.workers import Workers
 from . import commit_hooks
 from .application import django_is_used
 from .drain import running_drain
-
-T = TypeVar("T")
 
 
 class InlineWorkers(Workers):
@@ -123,7 +120,7 @@ class InlineWorkers(Workers):
             drain.release_held()
         return True
 
-    async def call_in_thread(self, act: Callable[[], T]) -> T:
+    async def call_in_thread[T](self, act: Callable[[], T]) -> T:
         """Calls a function on another thread, which in Django is the one that has the test's transaction."""
         with awaited_here():
             if django_is_used():

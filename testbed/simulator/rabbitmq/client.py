@@ -45,7 +45,7 @@ def use_rabbitmq(machine: Machine) -> Server:
     return server
 
 
-def _connect(url: str, *_: object, **__: object) -> "BrokerOfEachProcess":
+def _connect(url: str, *_: object, **__: object) -> BrokerOfEachProcess:
     return BrokerOfEachProcess(partial(RabbitMQBroker, url, None))
 
 

@@ -29,9 +29,9 @@ class Exchange(Struct, eq=False):
 
     type: str
     alternate: str | None
-    bindings: "list[tuple[str, Exchange | Queue]]" = []
+    bindings: list[tuple[str, Exchange | Queue]] = []
 
-    def destinations(self, key: str) -> "list[Exchange | Queue]":
+    def destinations(self, key: str) -> list[Exchange | Queue]:
         return [destination for pattern, destination in self.bindings if self._matches(pattern, key)]
 
     def _matches(self, pattern: str, key: str) -> bool:

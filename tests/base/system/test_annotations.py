@@ -14,8 +14,6 @@ from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.testing.room import Room, open_room
 
-DEFERRED = pytest.mark.skipif(sys.version_info < (3, 14), reason="Python 3.14 defers annotations")
-
 IMPORTS = """
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -48,7 +46,7 @@ def room() -> Iterator[Room]:
     runtime.swap(previous_runtime)
 
 
-@pytest.fixture(params=["strings", pytest.param("deferred", marks=DEFERRED)])
+@pytest.fixture(params=["strings", "deferred"])
 def load(
     request: pytest.FixtureRequest, room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Load]:
@@ -151,7 +149,6 @@ queue_json_publish("work" if hasattr(work, "enqueue") else "q", {{"content": 1}}
 """)
 
 
-@DEFERRED
 def test_a_local_type_is_read_beside_an_unknown_name(room: Room) -> None:
     scope: dict[str, object] = {}
     source = "def declare():\n Number = int\n def add(n: Number) -> Unknown: ...\n return add\nadd = declare()"

@@ -83,7 +83,7 @@ def test_the_comparison_of_plain_records_agrees_with_the_walk(values, monkeypatc
     for value in values:
         try:
             pairs.append((Record(value), codec.codec_of_class(Record).round_trip(Record(value))[1]))
-        except (TypeError, ValueError):  # JSON has no lone surrogates.
+        except TypeError, ValueError:  # JSON has no lone surrogates.
             continue
 
     def changes():

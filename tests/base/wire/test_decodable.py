@@ -42,7 +42,7 @@ class Model(pydantic.BaseModel):
 
 
 class Incomplete(pydantic.BaseModel):
-    number: "NoSuchType"  # type: ignore[name-defined] # noqa: F821
+    number: "NoSuchType"  # type: ignore[name-defined]  # noqa: F821, UP037
 
 
 class Arbitrary(pydantic.BaseModel):
@@ -55,18 +55,18 @@ class Calling(pydantic.BaseModel):
 
 
 class Nested(pydantic.BaseModel):
-    models: list["Nested"] = []
+    models: list["Nested"] = []  # noqa: UP037
     path: pathlib.Path
     price: Decimal
 
 
 class Node(msgspec.Struct):
-    nodes: "list[Node]" = []
+    nodes: "list[Node]" = []  # noqa: UP037
     plain: Plain | None = None
 
 
 class Tree(msgspec.Struct):
-    trees: "list[Tree]" = []
+    trees: "list[Tree]" = []  # noqa: UP037
 
 
 class Row(TypedDict):
@@ -78,7 +78,7 @@ class Point(NamedTuple):
 
 
 @dataclass
-class Generally(Generic[T]):
+class Generally(Generic[T]):  # noqa: UP046
     it: T
 
 
@@ -156,7 +156,7 @@ def test_a_decodable_type_is_not_reported(payload_type: Any, body: bytes) -> Non
 def test_a_name_that_is_not_defined_is_a_wrong_declaration() -> None:
     @dataclass
     class Later:
-        number: "NoSuchType"  # type: ignore[name-defined] # noqa: F821
+        number: "NoSuchType"  # type: ignore[name-defined]  # noqa: F821, UP037
 
     with pytest.raises(
         DeclarationError, match=r"payload type .*Later cannot be read: name 'NoSuchType' is not defined; "

@@ -47,7 +47,7 @@ class Point(NamedTuple):
     x: float
 
 
-class Page(BaseModel, Generic[T]):
+class Page(BaseModel, Generic[T]):  # noqa: UP046
     items: list[T]
     cursor: str = Field("", exclude=True)
     share: Annotated[float, PlainSerializer(lambda share: round(share, 1))] = 0.123
@@ -345,7 +345,7 @@ def test_a_kept_subclass_is_not_an_error_in_the_status_or_the_log(postroom, capl
     assert "is done, but" not in caplog.text
 
 
-class Commented(Approved, Generic[T]):
+class Commented(Approved, Generic[T]):  # noqa: UP046
     comment: T
 
 

@@ -24,7 +24,7 @@ from tests.brokers.conformance.site import Site, message
 _numbers = count(1)
 
 
-def ask(broker: Broker, queue: str, seconds: float = 60.0, **headers: Header) -> "Future[Reply]":
+def ask(broker: Broker, queue: str, seconds: float = 60.0, **headers: Header) -> Future[Reply]:
     """A request whose payload is a number of its own."""
     reply: Future[Reply] = Future()
     asked = message(next(_numbers), **headers)

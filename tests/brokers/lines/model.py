@@ -69,7 +69,7 @@ class Job:
     since: float = 0.0  # when the first of the jobs arrived that it has replaced
     place: int = 0  # the order of arriving
     own_due: float | None = None  # its due time before another job brought it forward
-    overtaken_by: "Job | None" = None  # a newer job of its unique key that has started while this one was running
+    overtaken_by: Job | None = None  # a newer job of its unique key that has started while this one was running
 
     def scope(self, kind):
         return QUEUE if kind == "queue" else (kind, getattr(self, kind))

@@ -3,13 +3,14 @@
 The database reads the test's clock, and the test does the work of each session's thread.
 """
 
+import sqlite3
 import time
 from contextlib import contextmanager
+from functools import partial
 
 import psycopg
 
 from postroom.brokers.lines.store import LineStore
-from postroom.brokers.sqlite import connection as sqlite_connection
 from postroom.brokers.sqlite.schema import NOW
 from postroom.brokers.tables.session_thread import SessionThread
 
@@ -83,7 +84,7 @@ class Tables:
 
 class SQLiteTables(Tables):
     def install(self, monkeypatch):
-        class Connection(sqlite_connection.FACTORY):
+        class Connection(sqlite3.Connection):
             def __init__(self, *args, **options):
                 super().__init__(*args, **options)
                 self.create_function("clock", 0, time.time)
@@ -94,7 +95,7 @@ class SQLiteTables(Tables):
             def executemany(self, statement, *args):
                 return super().executemany(statement.replace(NOW, "clock()"), *args)
 
-        monkeypatch.setattr(sqlite_connection, "FACTORY", Connection)
+        monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Connection))
         super().install(monkeypatch)
 
 

@@ -53,7 +53,7 @@ def publish(broker: Broker, queue: str, count: int) -> None:
     broker.publish(queue, [Message(new_id(), b"{}", {}, now) for _ in range(count)], 0, 30)
 
 
-def command(node: RabbitNode, folder: Path, *words: str, management: str) -> "subprocess.CompletedProcess[str]":
+def command(node: RabbitNode, folder: Path, *words: str, management: str) -> subprocess.CompletedProcess[str]:
     """``postroom WORDS`` without an application."""
     environment = {**os.environ, "POSTROOM_BROKER": node.url, "POSTROOM_MANAGEMENT": management}
     return forked.run(["-m", "postroom", *words], folder, environment)

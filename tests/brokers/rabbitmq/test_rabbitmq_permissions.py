@@ -71,7 +71,7 @@ class Accounts:
     def url(self, account: str) -> str:
         return f"amqp://{account}:secret@127.0.0.1:{self.node.port}/prod"
 
-    def command(self, account: str, *words: str) -> "subprocess.CompletedProcess[str]":
+    def command(self, account: str, *words: str) -> subprocess.CompletedProcess[str]:
         environment = {**os.environ, "POSTROOM_BROKER": self.url(account)}
         return forked.run(["-m", "postroom", *words], ROOT, environment)
 

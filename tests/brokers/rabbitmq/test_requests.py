@@ -28,7 +28,7 @@ pytestmark = pytest.mark.rabbitmq
 APP = "tests.apps.answers"
 
 
-def ask(broker: RabbitMQBroker, queue: str, timeout: float = 30.0) -> "Future[Reply]":
+def ask(broker: RabbitMQBroker, queue: str, timeout: float = 30.0) -> Future[Reply]:
     reply: Future[Reply] = Future()
     broker.request(queue, message(), timeout, reply)
     return reply

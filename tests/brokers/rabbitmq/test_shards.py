@@ -42,7 +42,7 @@ def broker(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
 
 
 @pytest.fixture
-def foreign(rabbit_node: RabbitNode) -> Iterator["pika.adapters.blocking_connection.BlockingChannel"]:
+def foreign(rabbit_node: RabbitNode) -> Iterator[pika.adapters.blocking_connection.BlockingChannel]:
     connection = pika.BlockingConnection(pika.URLParameters(rabbit_node.url))
     yield connection.channel()
     connection.close()
@@ -65,7 +65,7 @@ def test_a_key_has_its_shard_for_ever() -> None:
 def test_no_shard_is_left_over_by_a_member_that_takes_none(
     broker: RabbitMQBroker,
     queue: str,
-    foreign: "pika.adapters.blocking_connection.BlockingChannel",
+    foreign: pika.adapters.blocking_connection.BlockingChannel,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It takes its share of nothing: the other one finds that shards have nobody, and goes beyond its own share."""
@@ -216,7 +216,7 @@ def test_delayed_events_of_a_limited_queue_reach_their_shard_without_a_consumer(
 
 @pytest.mark.slow
 def test_delayed_events_wait_for_deleted_shards(
-    broker: RabbitMQBroker, queue: str, foreign: "pika.adapters.blocking_connection.BlockingChannel"
+    broker: RabbitMQBroker, queue: str, foreign: pika.adapters.blocking_connection.BlockingChannel
 ) -> None:
     event = Message(new_id(), b"{}", {LIMIT_KEY: "a"}, time.time())
     broker.publish(queue, [event], 1, 30)
@@ -414,7 +414,7 @@ def test_urgent_events_of_an_empty_shard_come_in_order(broker: RabbitMQBroker, q
 def test_a_standby_passes_on_no_urgent_events(
     broker: RabbitMQBroker,
     queue: str,
-    foreign: "pika.adapters.blocking_connection.BlockingChannel",
+    foreign: pika.adapters.blocking_connection.BlockingChannel,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Two consumers take up a shard at the same time, and RabbitMQ chooses one for each of its two queues."""

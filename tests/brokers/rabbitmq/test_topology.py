@@ -43,7 +43,7 @@ def message(body: bytes = b"{}") -> Message:
     return Message(new_id(), body, {}, time.time())
 
 
-def postroom(node: RabbitNode, folder: Path, *words: str) -> "subprocess.CompletedProcess[str]":
+def postroom(node: RabbitNode, folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     """``postroom WORDS`` without an application."""
     environment = {**os.environ, "POSTROOM_BROKER": node.url, "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
     return forked.run(["-m", "postroom", *words], folder, environment)

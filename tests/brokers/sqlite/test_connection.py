@@ -230,16 +230,8 @@ def test_the_last_to_close_the_file_leaves_one_file(broker: SQLiteBroker, path: 
     assert list(path.parent.iterdir()) == [path]
 
 
-only_the_hook_in_the_child = pytest.mark.skipif(
-    sys.version_info >= (3, 13), reason="Python aborts in PyOS_AfterFork_Child unless PyOS_BeforeFork was called"
-)
-
-
 @pytest.mark.medium
-@pytest.mark.parametrize(
-    "hooks", [False, pytest.param(True, marks=only_the_hook_in_the_child)], ids=["without-hooks", "with-hooks"]
-)
-def test_a_child_that_was_forked_in_c_publishes_after_its_parent_has_closed(path: Path, hooks: bool) -> None:
+def test_a_child_that_was_forked_in_c_publishes_after_its_parent_has_closed(path: Path) -> None:
     """As uWSGI's workers, whose master has imported the application and ends first."""
     program = f"""
 import ctypes, os, sys
@@ -256,8 +248,6 @@ if ctypes.PyDLL(None).fork():
     broker.close()
     os._exit(0)
 sys.setswitchinterval(0.005)
-if {hooks}:
-    ctypes.pythonapi.PyOS_AfterFork_Child()
 for name in sys.stdin:
     publish(name.strip())
     print(broker.figures("q").ready, flush=True)
@@ -282,21 +272,19 @@ for name in sys.stdin:
 
 
 @pytest.mark.medium
-@only_the_hook_in_the_child
 @pytest.mark.parametrize("parent", ["broker.close()", "pass"])
 def test_a_child_that_was_forked_in_the_middle_of_a_transaction_loses_nothing_silently(
     path: Path, parent: str
 ) -> None:
     """It cannot close what its parent was using, and SQLite goes on with that."""
     program = f"""
-import ctypes, os, sys
+import os, sys
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.errors import NotPublished
 from postroom.base.wire.message import Message
 broker = SQLiteBroker("sqlite:///{path}")
 with broker._handle.transaction():
-    if not ctypes.PyDLL(None).fork():
-        ctypes.pythonapi.PyOS_AfterFork_Child()
+    if not os.fork():
         sys.stdin.read()
         try:
             broker.publish("q", [Message("child", b"1", {{}}, 1.0)], 0, 30)

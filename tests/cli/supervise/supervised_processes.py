@@ -38,7 +38,7 @@ class SupervisorProcess:
     def printed(self) -> str:
         return self._output.read_text(errors="replace")
 
-    def until(self, pattern: str, seconds: float = TIMEOUT) -> "re.Match[str]":
+    def until(self, pattern: str, seconds: float = TIMEOUT) -> re.Match[str]:
         """Waits until the output matches the regular expression, and returns the match."""
         deadline = time.monotonic() + seconds
         while (match := re.search(pattern, self.printed(), re.MULTILINE)) is None:

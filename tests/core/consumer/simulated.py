@@ -39,13 +39,13 @@ def machine_seed() -> int:
 
 
 @pytest.fixture
-def simulated(request: pytest.FixtureRequest, tmp_path: Path, machine_seed: int) -> "SimulatedStage":
+def simulated(request: pytest.FixtureRequest, tmp_path: Path, machine_seed: int) -> SimulatedStage:
     """A stage on a simulated machine, with the memory broker."""
     return SimulatedStage(tmp_path, command=getattr(request, "param", Stage.command))
 
 
 @pytest.fixture
-def _simulated_rabbitmq(simulated: "SimulatedStage") -> None:
+def _simulated_rabbitmq(simulated: SimulatedStage) -> None:
     simulated.url = client.URL
 
 

@@ -48,7 +48,7 @@ class Stage:
         self.broker.publish(queue, messages, 0, TIMEOUT)
         return [message.id for message in messages]
 
-    def start(self, *arguments: str, **environment: str) -> "subprocess.Popen[bytes]":
+    def start(self, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
         """Starts ``python ARGUMENTS`` in a new interpreter, and captures its output in a log."""
         with self._next_log_path().open("wb") as output:
             process = subprocess.Popen(

@@ -84,7 +84,7 @@ def test_the_application_is_imported_once_however_often_executors_die(stage):
         ("scratch = tempfile.mkdtemp(dir=folder())", "a temporary file or folder"),
         ("os.close(tempfile.mkstemp(dir=bytes(folder()))[0])", "a temporary file or folder"),
         ("lock = multiprocessing.get_context('fork').Lock()", "shared memory"),
-        ("lock = multiprocessing.get_context('forkserver').Lock()", "starts a process"),  # the default of Python 3.14
+        ("lock = multiprocessing.get_context('forkserver').Lock()", "starts a process"),  # the default
     ],
 )
 def test_an_application_that_cannot_be_forked_is_imported_by_each_executor(stage, left_behind, why):
@@ -106,7 +106,7 @@ def test_temporary_files_that_were_deleted_do_not_prevent_forking(stage):
 
 @pytest.mark.medium
 def test_a_thread_of_postroom_that_has_ended_does_not_prevent_forking(stage):
-    """Such a thread creates the broker. Before Python 3.13, ``threading.enumerate`` lists it for ever."""
+    """Such a thread creates the broker."""
     ended_thread_code = """
 from postroom.base.system.threads import call_with_timeout
 task = f"/proc/self/task/{call_with_timeout(threading.get_native_id, 'postroom-imports', 60)}"

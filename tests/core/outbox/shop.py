@@ -88,7 +88,7 @@ class Shop:
         """Writes ``shop/database.py``, which must define ``connect()``."""
         (self.folder / "shop" / "database.py").write_text(source)
 
-    def postroom(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def postroom(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs ``postroom ARGUMENTS`` for this application, and returns its result."""
         return forked.run(["-m", "postroom", *arguments, "--app", "shop"], self.folder, self._environment())
 

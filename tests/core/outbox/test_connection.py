@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import sqlite3
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -137,16 +136,12 @@ def test_transactions_of_sqlite_however_they_are_begun(database: Database, shop:
     with contextlib.closing(sqlite3.connect(path, factory=Shops)) as of_a_subclass, of_a_subclass:
         of_a_subclass.row_factory = sqlite3.Row
         queue_json_publish(jobs, 3, connection=of_a_subclass)
-    if sys.version_info >= (3, 12):
-        with contextlib.closing(sqlite3.connect(path, autocommit=False)) as always_in_one:
-            queue_json_publish(jobs, 4, connection=always_in_one)
-            always_in_one.commit()
-            shop.write_database_module(
-                f"import sqlite3\ndef connect(): return sqlite3.connect({path!r}, autocommit=False)"
-            )
-    else:
-        with contextlib.closing(sqlite3.connect(path)) as session, session:
-            queue_json_publish(jobs, 4, connection=session)
+    with contextlib.closing(sqlite3.connect(path, autocommit=False)) as always_in_one:
+        queue_json_publish(jobs, 4, connection=always_in_one)
+        always_in_one.commit()
+        shop.write_database_module(
+            f"import sqlite3\ndef connect(): return sqlite3.connect({path!r}, autocommit=False)"
+        )
     with shop.relaying():
         assert [message.body for message in shop.arrived("jobs", 4)] == [b"1", b"2", b"3", b"4"]
 

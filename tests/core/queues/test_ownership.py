@@ -126,7 +126,7 @@ def test_a_reload_takes_no_queue_of_another_project(local: Project) -> None:
 def test_two_django_projects_are_told_apart(tmp_path: Path) -> None:
     """Both have a ``manage.py``, which Python also lists as ``__mp_main__``."""
 
-    def work_in(name: str) -> "subprocess.CompletedProcess[str]":
+    def work_in(name: str) -> subprocess.CompletedProcess[str]:
         folder = tmp_path / name
         folder.mkdir()
         subprocess.run([sys.executable, "-m", "django", "startproject", name, folder], check=True)

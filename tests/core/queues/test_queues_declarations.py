@@ -359,7 +359,7 @@ def test_an_annotation_that_names_nothing() -> None:
     ):
 
         @assign_queue("vague")
-        def work(event: "NoSuchType") -> None: ...  # type: ignore[name-defined] # noqa: F821
+        def work(event: "NoSuchType") -> None: ...  # type: ignore[name-defined]  # noqa: F821, UP037
 
 
 @pytest.mark.parametrize(

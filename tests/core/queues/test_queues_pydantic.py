@@ -1,11 +1,10 @@
 """Payload types that are built from pydantic models, in a queue and in its worker's annotation."""
 
 from functools import singledispatch
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAliasType
 
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from postroom import Queue, Worker, assign_queue, queue_json_publish
 

@@ -77,7 +77,7 @@ def test_an_unpacked_typed_dict_gives_each_keyword_its_type(postroom):
 
 def test_an_unpacked_typed_dict_with_an_unreadable_type_is_refused(postroom):
     class Filters(TypedDict):
-        owner: "Customer"  # noqa: F821
+        owner: "Customer"  # noqa: F821, UP037
 
     def search(**filters: Unpack[Filters]) -> None: ...
 

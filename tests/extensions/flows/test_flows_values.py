@@ -129,14 +129,14 @@ def test_a_checkpoint_without_classes_arrives_as_it_was_stored():
     assert result_type(charge).decode(b'{"day":"2026-01-02"}', "") == {"day": "2026-01-02"}
 
 
-def unreadable(_) -> "Unknown":  # noqa: F821
+def unreadable(_) -> "Unknown":  # noqa: F821, UP037
     return charge(0)
 
 
 @pytest.mark.parametrize("is_child", [False, True])
 def test_an_object_that_cannot_be_rebuilt_fails_only_the_flow_that_uses_it(postroom, is_child):
     @flow
-    def child(run, _) -> "Unknown":  # noqa: F821
+    def child(run, _) -> "Unknown":  # noqa: F821, UP037
         return [charge(0)]
 
     @flow

@@ -151,14 +151,16 @@ def close_account(run, *, pauses=True):
 
 @pytest.mark.parametrize("account", ["waiting", "sleeping"])
 @pytest.mark.parametrize(("pauses", "state", "expected"), [(True, "done", ["delete"]), (False, "dead", [])])
-def test_a_flow_of_release_0_10_finishes_unless_a_sleep_is_removed(postroom, account, pauses, state, expected):
+def test_a_flow_of_release_0_10_finishes_unless_a_sleep_is_removed(
+    time_machine, postroom, account, pauses, state, expected
+):
     @flow(Queue("shop", int, max_attempts=1))
     def close(run, account):
         close_account(run, pauses=pauses)
 
     for *columns, body, at in STORED[account]["rows"]:
         broker().results(INSERT, (*columns, body.encode(), at), True)
-    broker().advance(STORED["captured"] - broker().clock())
+    time_machine.move_to(STORED["captured"])
     for body, headers, published in STORED[account]["timers"]:
         broker().publish("shop", [Message(account, body.encode(), headers, published)], 30 * 86400, 30)
     notify_flow("shop", account, "go")

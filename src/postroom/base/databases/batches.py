@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Generator
 
-Batches = Generator[None, None, None]
+Batches = Generator[None]
 """Work that yields after each small batch. Its caller may rest there, or close it."""
 
 

@@ -63,7 +63,7 @@ class _QueryRequest(Struct, eq=False):
     query: Query
     check: Query | None
     answered: Callable[[], object]
-    loop: "AbstractEventLoop | None" = None
+    loop: AbstractEventLoop | None = None
 
 
 class ResultsThread:

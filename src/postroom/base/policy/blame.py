@@ -2,11 +2,9 @@
 
 from collections.abc import Hashable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
-
-E = TypeVar("E", bound=Hashable)
 
 MAX_SUSPECTS_AT_ONCE: Final = 8
 
@@ -45,7 +43,7 @@ class ExitCause(Struct, frozen=True):
     status: int = 0
 
     @classmethod
-    def from_status(cls, status: int) -> "ExitCause":
+    def from_status(cls, status: int) -> ExitCause:
         return cls(ExitKind.PROCESS_ENDED, status)
 
     def describe(self, subject: str = "its executor") -> str:
@@ -68,7 +66,7 @@ def stored_exit_kind(last_error: str) -> ExitKind:
     return ExitKind.PROCESS_ENDED
 
 
-def blame(
+def blame[E: Hashable](
     running: Sequence[Sequence[E]], overdue: Sequence[E], on_loop: Mapping[E, str] | None = None
 ) -> tuple[list[E], list[list[E]]]:
     """Returns the events that are to blame for an executor's death, and the groups that must run again in isolation.

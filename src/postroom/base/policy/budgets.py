@@ -40,7 +40,7 @@ class BudgetLimits(NamedTuple):
     first: float
     urgent: float
 
-    def times(self, factor: float) -> "BudgetLimits":
+    def times(self, factor: float) -> BudgetLimits:
         return BudgetLimits(*(limit * factor for limit in self))
 
 

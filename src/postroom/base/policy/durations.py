@@ -32,12 +32,12 @@ class Durations(Struct):
             return 0.0
         return max(0.0, self.log_square_sum / self.count - (self.log_sum / self.count) ** 2)
 
-    def standard_error(self, other: "Durations") -> float:
+    def standard_error(self, other: Durations) -> float:
         """Returns by how much the mean logarithms of two samples of the same jobs usually differ."""
         variance = max(self.variance, other.variance)
         return math.sqrt(variance / self.count + variance / other.count)
 
-    def blend(self, other: "Durations") -> "Durations":
+    def blend(self, other: Durations) -> Durations:
         """Returns a sample halfway between the two. Their distance does not add to its variance."""
         count = (self.count + other.count) / 2
         mean = math.log(self.typical_seconds * other.typical_seconds) / 2

@@ -262,7 +262,7 @@ class FailureTracker:
         """Records that an event needs newer code."""
         self._needed_newer_code_at = now
 
-    def report(self, now: float, release: str = "") -> "FailureReport":
+    def report(self, now: float, release: str = "") -> FailureReport:
         failures = [
             RecentFailure(
                 event, now - failure.failed_at, failure.attempts, failure.error, failure.fate, failure.delay

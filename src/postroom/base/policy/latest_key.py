@@ -28,7 +28,7 @@ class LatestKey(Struct, frozen=True, omit_defaults=True):
     name: str = ""
     events: list[str] = []
 
-    def older_by(self, age: float) -> "LatestKey":
+    def older_by(self, age: float) -> LatestKey:
         other_seconds = self.other_seconds
         if other_seconds is not None:
             other_seconds += age

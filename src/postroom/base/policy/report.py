@@ -282,7 +282,7 @@ class ConsumerReport(Struct, frozen=True):
         """How many events the consumer holds and has not started."""
         return max(0, self.in_hand - self.started)
 
-    def with_limited_in_lines(self) -> "ConsumerReport":
+    def with_limited_in_lines(self) -> ConsumerReport:
         """Returns the report with the events that wait for their queue's limits among its ``lines``. A broker that
         keeps lines would not have delivered them yet, so they count as ready rather than prefetched."""
         if self.limited is None:

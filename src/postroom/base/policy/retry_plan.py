@@ -22,7 +22,7 @@ class RetryPlan(Struct, frozen=True):
     backoff: Backoff
     retry_for: float | None = None
 
-    def with_rule(self, rule: RetryRule) -> "RetryPlan":
+    def with_rule(self, rule: RetryRule) -> RetryPlan:
         """Returns the plan with the options that the rule replaces. ``drop`` is left to the caller."""
         full_rule = rule.with_defaults(RetryRule(self.max_attempts, self.backoff, retry_for=self.retry_for))
         assert full_rule.backoff is not None

@@ -44,7 +44,7 @@ class RetryRule(Struct, frozen=True):
             structs.force_setattr(self, "backoff", in_seconds(self.backoff))
         structs.force_setattr(self, "retry_for", in_seconds(self.retry_for))
 
-    def with_defaults(self, defaults: "RetryRule") -> "RetryRule":
+    def with_defaults(self, defaults: RetryRule) -> RetryRule:
         """Returns the rule with the options of ``defaults`` that it lacks. If it has ``retry_for``, it does not take
         their ``max_attempts``."""
         max_attempts = self.max_attempts

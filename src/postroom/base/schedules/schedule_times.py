@@ -168,7 +168,7 @@ def _cron_times(expression: str, start: datetime, timezone: tzinfo) -> Iterator[
             yield time.astimezone(timezone)
 
 
-def cron(expression: str, timezone: "str | tzinfo | None" = None) -> ScheduleTimes:
+def cron(expression: str, timezone: str | tzinfo | None = None) -> ScheduleTimes:
     """Returns a schedule for the option ``every``.
 
     Args:
@@ -182,7 +182,7 @@ def cron(expression: str, timezone: "str | tzinfo | None" = None) -> ScheduleTim
     return ScheduleTimes(cron=expression, timezone=str(timezone).strip())
 
 
-def parse_schedule(every: "str | float | timedelta | ScheduleTimes", missed: Missed) -> ScheduleTimes:
+def parse_schedule(every: str | float | timedelta | ScheduleTimes, missed: Missed) -> ScheduleTimes:
     """Converts the options ``every`` and ``missed`` of ``assign_queue`` to a schedule. Raises DeclarationError."""
     if missed not in ("latest", "all", "none"):
         raise DeclarationError(f'missed={missed!r}: give "latest", "all" or "none"')
@@ -219,7 +219,7 @@ def check_timezone(name: str) -> str:
         raise DeclarationError(f"the name of a time zone has at most {MAX_ZONE_LENGTH} characters, not {len(name):,}")
     try:
         return str(zone(name))
-    except (KeyError, ValueError, OSError):  # ZoneInfoNotFoundError is a KeyError
+    except KeyError, ValueError, OSError:  # ZoneInfoNotFoundError is a KeyError
         raise DeclarationError(f"there is no time zone {name!r}: write a name such as 'Europe/Berlin'") from None
 
 

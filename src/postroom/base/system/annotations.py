@@ -1,38 +1,22 @@
 """Reads the signatures and annotations of an application's functions and classes, and sets how wrappers appear.
 
-An annotation may name something that is imported only for type checkers: in a string, or since Python 3.14 without
-quotes. ``inspect.signature`` and ``typing.get_type_hints`` evaluate all annotations of a function, and fail on such a
-name. The functions here evaluate only the annotation that is asked for.
+An annotation may name something that is imported only for type checkers. ``inspect.signature`` and
+``typing.get_type_hints`` evaluate all annotations of a function, and fail on such a name. The functions here evaluate
+only the annotation that is asked for.
 """
 
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from types import SimpleNamespace, UnionType
-from typing import Annotated, Any, ForwardRef, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ForwardRef, get_args, get_origin, get_type_hints
 
 from postroom.errors import DeclarationError
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
-
-    def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-        """Returns the function's parameters. Read their types with ``type_hint``."""
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-
-    def _raw_annotations(function: object) -> dict[str, Any]:
-        return get_annotations(function, format=Format.FORWARDREF)
-
-else:
-
-    def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-        """Returns the function's parameters. Read their types with ``type_hint``."""
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
-
-    def _raw_annotations(function: object) -> dict[str, Any]:
-        return getattr(function, "__annotations__", None) or {}
+def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Returns the function's parameters. Read their types with ``type_hint``."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def type_hint(function: Callable[..., Any], name: str, default: Any = Any, *, include_extras: bool = False) -> Any:
@@ -42,7 +26,7 @@ def type_hint(function: Callable[..., Any], name: str, default: Any = Any, *, in
         if name == "return":
             return default
         return get_type_hints(function, include_extras=include_extras).get(name, default)
-    annotations = _raw_annotations(function)
+    annotations = get_annotations(function, format=Format.FORWARDREF)
     if name not in annotations or getattr(function, "__no_type_check__", False):
         return default
     hint = _evaluate(annotations[name], function)
@@ -58,7 +42,7 @@ def field_hints(cls: type) -> dict[str, Any] | None:
     """Returns the types of a class's annotated attributes by their names, or None if they cannot be read."""
     try:
         return get_type_hints(cls)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return None
 
 
@@ -79,24 +63,12 @@ def name_after(handler: Any, function: Callable[..., Any]) -> None:
         setattr(handler, attribute, getattr(function, attribute))
 
 
-def mark_coroutine_function(function: F) -> F:
-    """Makes ``inspect.iscoroutinefunction`` true for a function that returns a coroutine. Starlette's background
-    tasks and ``unittest.mock`` would otherwise never await its result."""
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(function)
-    # Python 3.11 has no marker, and inspects this flag. The bytecode decides how the function runs, so it stays
-    # plain.
-    code = function.__code__
-    function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
-    return function
-
-
 def _evaluate(annotation: Any, function: Callable[..., Any]) -> Any:
     """Evaluates an annotation with the names that the function sees. Raises NameError."""
     type_params = getattr(function, "__type_params__", ())
     holder = SimpleNamespace(__annotations__={"hint": annotation}, __wrapped__=function, __type_params__=type_params)
     hint = get_type_hints(holder, include_extras=True)["hint"]
-    # Python 3.14 leaves an unknown name in the metadata of ``Annotated``, where a constraint would be ignored.
+    # Python leaves an unknown name in the metadata of ``Annotated``, where a constraint would be ignored.
     pending = [hint]
     while pending:
         part = pending.pop()
@@ -114,7 +86,7 @@ def union_members(annotation: Any) -> list[Any]:
             return union_members(getattr(annotation, attribute))
     if get_origin(annotation) is Annotated:
         return union_members(get_args(annotation)[0])
-    if get_origin(annotation) in (Union, UnionType):
+    if isinstance(annotation, UnionType):
         members = []
         for argument in get_args(annotation):
             members += union_members(argument)

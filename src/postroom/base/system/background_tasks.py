@@ -2,9 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class BackgroundTasks:
@@ -15,7 +13,7 @@ class BackgroundTasks:
         self._loop = loop
         self.running: dict[asyncio.Task[object], None] = {}  # The dict serves as an ordered set.
 
-    def start(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         loop = self._loop or asyncio.get_running_loop()
         task = loop.create_task(work)
         self.running[task] = None
@@ -32,7 +30,7 @@ class BackgroundTasks:
         if self.running:
             await asyncio.wait(self.running, timeout=timeout)
 
-    def _on_task_done(self, task: "asyncio.Task[object]") -> None:
+    def _on_task_done(self, task: asyncio.Task[object]) -> None:
         del self.running[task]
         if not task.cancelled():
             task.result()  # This raises the task's exception, which the loop then reports.

@@ -99,7 +99,7 @@ def allow_open_files(limit: int) -> int:
     if soft_limit != resource.RLIM_INFINITY and soft_limit < limit:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
-        except (OSError, ValueError):  # macOS allows less than it says
+        except OSError, ValueError:  # macOS allows less than it says
             return soft_limit
     return limit
 
@@ -182,7 +182,7 @@ def _read_number(file: Path) -> int | None:
     """Returns the number in a file, or None if there is no such file or it says "max"."""
     try:
         return int(file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -191,5 +191,5 @@ def _read_fields(file: Path) -> dict[str, int]:
     try:
         rows = [line.split() for line in file.read_text().splitlines()]
         return {row[0]: int(row[1]) for row in rows if len(row) > 1}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}

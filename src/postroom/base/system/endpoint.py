@@ -40,7 +40,7 @@ async def serve(
             async with asyncio.timeout(REQUEST_TIMEOUT):
                 writer.write(response)
                 await writer.drain()
-        except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, asyncio.CancelledError):
+        except OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, asyncio.CancelledError:
             return  # the client is gone, too slow, speaks something else, or had to make room for another
         finally:
             connections.pop(task, None)

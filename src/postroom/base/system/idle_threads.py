@@ -9,15 +9,12 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 
 from . import process_tree
 from .threads import ServiceThread, call_into_future
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAX_IDLE: Final = 10.0
 """Seconds without work after which a thread ends."""
@@ -86,7 +83,7 @@ class ShrinkingThreadPool(Executor):
         self._is_shut_down = False
         atexit.register(self._finish_calls, os.getpid())
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
         with self._lock:
             if self._is_shut_down:

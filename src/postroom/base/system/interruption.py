@@ -30,7 +30,7 @@ def raise_in_frame(thread: int, frame: FrameType, error: type[BaseException]) ->
     """
     snapshots = map(operator.call, [sys._current_frames])
     innermost_frames = map(operator.methodcaller("get", thread), snapshots)
-    is_unchanged = map(operator.is_, innermost_frames, [frame])
+    is_unchanged = map(operator.is_, innermost_frames, [frame], strict=False)
     arguments = compress([(ctypes.c_ulong(thread), ctypes.py_object(error))], is_unchanged)
     return any(starmap(ctypes.pythonapi.PyThreadState_SetAsyncExc, arguments))
 

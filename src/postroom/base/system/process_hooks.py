@@ -11,7 +11,7 @@ from .windows import register_at_fork
 
 publishing_at_exit: list[Callable[[], None]] = []
 """Functions that may still publish, and wait for the confirmation."""
-disconnecting_at_exit: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
+disconnecting_at_exit: WeakKeyDictionary[Any, Callable[[Any], None]] = WeakKeyDictionary()
 """Maps each object that is connected to a broker to the function that disconnects it."""
 stopping_before_fork: list[Callable[[], None]] = []
 """Functions that run first before a fork, while the connections are still open."""

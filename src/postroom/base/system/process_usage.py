@@ -53,7 +53,7 @@ def start_time(pid: int) -> float | None:
     try:
         ticks = int(read_stat(pid, pid)[19])
         age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    except (OSError, IndexError, AttributeError):
+    except OSError, IndexError, AttributeError:
         return None
     return time.time() - age
 

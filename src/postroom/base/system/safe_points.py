@@ -83,10 +83,7 @@ def is_multiplexing(frames: list[FrameType]) -> bool:
 
 
 class _RaiseAfterReturn:
-    """A frame's trace function that traces nothing, and acts when it is freed together with the frame.
-
-    Real tracing is no alternative: in Python 3.11, a traced thread spins for ever once another has been interrupted.
-    """
+    """A frame's trace function that traces nothing, and acts when it is freed together with the frame."""
 
     def __init__(self, thread: int, prepare: Prepare) -> None:
         self._thread = thread

@@ -15,7 +15,7 @@ def stdout_to_stderr() -> Iterator[None]:
     try:
         descriptor = stream.fileno()
         error_descriptor = sys.stderr.fileno()
-    except (AttributeError, OSError, ValueError):  # The streams are not files, as under ``call_command``.
+    except AttributeError, OSError, ValueError:  # The streams are not files, as under ``call_command``.
         yield
         return
     original = os.dup(descriptor)

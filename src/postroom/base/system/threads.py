@@ -18,7 +18,7 @@ from _queue import Empty, SimpleQueue  # queue's own may be gevent's
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.system.libraries import imported
 from postroom.base.system.windows import register_at_fork
@@ -27,7 +27,6 @@ from postroom.errors import PostroomError
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-T = TypeVar("T")
 
 _START_TIMEOUT: Final = 1.0
 """Seconds for which a caller waits until a new ``ServiceThread`` runs."""
@@ -53,7 +52,7 @@ _start_new_thread: Final = _get_unpatched(_thread, "start_new_thread")
 
 def start(run: Callable[[], object], name: str) -> None:
     """Runs ``run`` on a new daemon thread. Raises RuntimeError when Python starts no more threads, as at the end of a
-    program since 3.12."""
+    program."""
 
     def run_with_name() -> None:
         threading.current_thread().name = name
@@ -127,7 +126,7 @@ def is_on_a_loop() -> bool:
     return get_running_loop is not None and get_running_loop() is not None
 
 
-def gate() -> "Gate":
+def gate() -> Gate:
     """Returns a one-shot event: the calling thread waits on it, and another thread opens it."""
     if patched_by_gevent():
         import gevent
@@ -175,7 +174,7 @@ class _GreenletGate:
 Gate = _ThreadGate | _GreenletGate
 
 
-def call_with_timeout(work: Callable[[], T], name: str, seconds: float) -> T:
+def call_with_timeout[T](work: Callable[[], T], name: str, seconds: float) -> T:
     """Calls ``work`` on a new thread, where no signal handler can interrupt its imports. Returns its result or raises
     its exception. Raises TimeoutError after ``seconds``, while ``work`` continues.
 
@@ -206,7 +205,7 @@ def call_with_timeout(work: Callable[[], T], name: str, seconds: float) -> T:
     return results[0]
 
 
-def off_the_loop(work: Callable[[], T], seconds: float = 30.0) -> T:
+def off_the_loop[T](work: Callable[[], T], seconds: float = 30.0) -> T:
     """Returns ``work()``. If an event loop runs on this thread, calls it on another, and waits up to ``seconds``."""
     import asyncio
 
@@ -215,7 +214,7 @@ def off_the_loop(work: Callable[[], T], seconds: float = 30.0) -> T:
     return call_with_timeout(work, "postroom-results", seconds)
 
 
-def in_background(work: Callable[[], T], name: str = "postroom-background") -> "Future[T]":
+def in_background[T](work: Callable[[], T], name: str = "postroom-background") -> Future[T]:
     """Calls ``work`` on a new daemon thread, and returns a future of its result, which cannot be cancelled.
 
     Python does not join this thread at its exit, as it does those of ``asyncio.to_thread``.
@@ -228,7 +227,7 @@ def in_background(work: Callable[[], T], name: str = "postroom-background") -> "
     return future
 
 
-def on_new_loop(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
+def on_new_loop[T](work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
     """Runs ``work``, which must have a deadline of its own, on a new event loop and returns its result. Uses another
     thread if this one already runs a loop, and under gevent, where all greenlets would see the loop."""
     import asyncio  # a process that only publishes does not need these
@@ -255,7 +254,7 @@ def on_new_loop(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
     return outcome.result()
 
 
-def call_into_future(future: "Future[T]", work: Callable[[], T]) -> None:
+def call_into_future[T](future: Future[T], work: Callable[[], T]) -> None:
     """Calls ``work``, and stores its result or exception in ``future``."""
     try:
         future.set_result(work())
@@ -263,7 +262,7 @@ def call_into_future(future: "Future[T]", work: Callable[[], T]) -> None:
         future.set_exception(error)
 
 
-class ServiceThread(Generic[T]):
+class ServiceThread[T]:
     """A thread that passes the items from ``put`` to ``work``, in order and in batches.
 
     It starts on demand, and again in a forked child. It calls ``end`` when it is closed, and after ``idle`` seconds
@@ -303,7 +302,7 @@ class ServiceThread(Generic[T]):
                 self._start(state)
             exit_gate.wait(seconds)
 
-    def _start(self, state: "_ProcessState[T]") -> None:
+    def _start(self, state: _ProcessState[T]) -> None:
         start_signal: SimpleQueue[None] = SimpleQueue()
         try:
             serve(lambda: self._run(state, start_signal), self._name)
@@ -313,7 +312,7 @@ class ServiceThread(Generic[T]):
         with suppress(Empty):  # until it runs, every further item would start one more thread
             start_signal.get(timeout=_START_TIMEOUT)
 
-    def _run(self, state: "_ProcessState[T]", start_signal: "SimpleQueue[None]") -> None:
+    def _run(self, state: _ProcessState[T], start_signal: SimpleQueue[None]) -> None:
         """Processes the queue, unless another thread already does. After a stop it looks at the queue once more,
         because ``put`` starts no thread for an item that arrives while this one is stopping."""
         while not state.queue.empty() and state.runner_lock.acquire(blocking=False):
@@ -327,7 +326,7 @@ class ServiceThread(Generic[T]):
                 state.runner_lock.release()
         start_signal.put(None)
 
-    def _process_batch(self, state: "_ProcessState[T]") -> bool:
+    def _process_batch(self, state: _ProcessState[T]) -> bool:
         """Waits for items and passes them to ``work``. Returns False if the thread is to stop."""
         try:
             item = state.queue.get(timeout=self._idle_timeout)
@@ -348,7 +347,7 @@ class ServiceThread(Generic[T]):
         return False
 
 
-class _ProcessState(Generic[T]):
+class _ProcessState[T]:
     """The state of a ``ServiceThread`` in one process. Only the holder of ``runner_lock`` writes ``is_running``."""
 
     def __init__(self) -> None:

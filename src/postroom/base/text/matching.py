@@ -109,7 +109,7 @@ class Value:
                 return True
             # A piece of JSON, such as '"team":7', spans several values.
             return '"' in self.text and self.in_text(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return self.in_text(text)
 
     def removed_from(self, text: str, mark: str = "[erased]") -> str:

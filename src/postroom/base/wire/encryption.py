@@ -10,7 +10,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from functools import lru_cache, wraps
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -20,9 +20,6 @@ from postroom.errors import SettingsError
 from .hidden_arguments import without_hidden_arguments
 from .records import attributes_of
 from .secret import MASK, SET_A_KEY, Secret, is_masked, is_secret_type
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 FIELD: Final = "postroom-secret"
 MARKER: Final = b'"postroom-secret":'
@@ -46,7 +43,7 @@ class MissingKey(ValueError):
     """A secret is to be stored, and there is no key."""
 
 
-def clears_frames(function: Callable[P, R]) -> Callable[P, R]:
+def clears_frames[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorates a function that handles the values of secrets. When an error leaves it, the variables of its frame
     and of all frames below are cleared, because tools such as Sentry report them. Its arguments stay visible."""
 

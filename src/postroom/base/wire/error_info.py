@@ -28,7 +28,7 @@ class ErrorInfo(Struct, frozen=True, array_like=True):
         return ": ".join(filter(None, (self.type, self.message)))
 
     @classmethod
-    def from_stored(cls, line: str) -> "ErrorInfo":
+    def from_stored(cls, line: str) -> ErrorInfo:
         """Decodes the header ``LAST_ERROR``, whose released format is this line."""
         match = re.fullmatch(_ERROR_LINE, line)
         if match is None:

@@ -18,7 +18,7 @@ def without_hidden_arguments(body: bytes) -> bytes:
     try:
         fields = _split_fields(body)
         properties = _split_fields(fields.get("properties", b"{}"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return body
     texts = {
         field: properties[option]

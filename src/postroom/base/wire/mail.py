@@ -37,7 +37,7 @@ def read_envelope(body: bytes) -> Envelope:
     """Returns the envelope of a payload, which is empty if that is not a mail."""
     try:
         return msgspec.json.decode(body, type=Envelope)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return Envelope()
 
 

@@ -47,7 +47,7 @@ def drop_subclass_fields(sent: Any, arriving: Any) -> Any:
         return result
     if isinstance(sent, list | tuple | set | frozenset):
         if isinstance(arriving, list | tuple) and len(sent) == len(arriving):
-            return list(map(drop_subclass_fields, sent, arriving))
+            return list(map(drop_subclass_fields, sent, arriving, strict=False))
         if isinstance(arriving, set | frozenset) and len(set(map(type, arriving))) == 1:
             # A set has lost the order, so one item stands for all: one that keeps extra fields, if any does.
             example = max(arriving, key=lambda item: bool(getattr(item, "model_extra", None)))

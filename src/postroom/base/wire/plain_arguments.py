@@ -41,5 +41,5 @@ def _codec_of_parameter(function: Callable[..., Any], name: str) -> Codec[Any] |
         if find_decoding_problem(annotation):
             return None
         return Codec(annotation)
-    except (NameError, TypeError, DeclarationError):
+    except NameError, TypeError, DeclarationError:
         return None

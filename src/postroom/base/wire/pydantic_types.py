@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from importlib import import_module
 from types import NoneType, UnionType
-from typing import Any, Final, Union, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 from .records import is_pydantic
 from .secret import Secret, is_secret_type, mentions_secret
@@ -29,7 +29,7 @@ def _mentions_class_of_pydantic(annotation: Any) -> bool:
     in a union with another type, because msgspec can decode it elsewhere."""
     if is_secret_type(annotation):
         return False
-    if get_origin(annotation) in (Union, UnionType):
+    if get_origin(annotation) is UnionType:
         members = [member for member in get_args(annotation) if member is not NoneType]
         if len(members) > 1 and any(is_secret_type(member) and member is not Secret for member in members):
             return True
@@ -54,8 +54,7 @@ def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
 
 
 def typed_dict_for_pydantic(name: str, fields: Mapping[str, Any]) -> Any:
-    # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
-    typed_dict = import_module("typing_extensions").TypedDict(name, fields)
+    typed_dict = import_module("typing").TypedDict(name, fields)
     typed_dict.__pydantic_config__ = dict(_BYTES_AS_BASE64)
     return typed_dict
 

@@ -55,7 +55,7 @@ class _ClassNode(Struct, omit_defaults=True):
     """
 
     container: str = ""
-    items: "dict[int, _ClassNode]" = {}
+    items: dict[int, _ClassNode] = {}
     cls: str = ""
     fields: dict[str, str] | None = None
     enum: str = ""

@@ -10,7 +10,8 @@ class ResponseStruct(msgspec.Struct, frozen=True):
     """A struct that FastAPI and pydantic can serialise, and that ``dict()`` converts to JSON data."""
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        return iter(msgspec.to_builtins(self).items())
+        fields: dict[str, Any] = msgspec.to_builtins(self)
+        return iter(fields.items())
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:

@@ -28,7 +28,7 @@ def is_retry(headers: Headers, body: bytes) -> bool:
         return False
     try:
         task = msgspec.json.decode(body, type=_RetriedTask)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return False
     return task.headers.retries > 0
 

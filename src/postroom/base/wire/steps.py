@@ -42,7 +42,7 @@ class RecordedStep(Struct, frozen=True, array_like=True, omit_defaults=True):
     function: str = ""
     notification: str = ""
     checkpoint: bool = True
-    parts: "tuple[RecordedStep, ...]" = ()
+    parts: tuple[RecordedStep, ...] = ()
     item_id: str = ""
 
 

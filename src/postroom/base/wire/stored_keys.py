@@ -46,7 +46,7 @@ class KeyType(Struct, frozen=True, omit_defaults=True):
     """
 
     name: str = ""
-    items: "tuple[KeyType, ...]" = ()
+    items: tuple[KeyType, ...] = ()
     members: dict[str, str] = {}
 
     def read(self, data: Any) -> Any:
@@ -121,7 +121,7 @@ class KeySource(Struct, frozen=True, omit_defaults=True, dict=True):
             if len(values) == 1:
                 return key_of(values[0])
             return key_of(values)
-        except (NoKey, msgspec.DecodeError, ValueError, RecursionError, SettingsError, ImportError):
+        except NoKey, msgspec.DecodeError, ValueError, RecursionError, SettingsError, ImportError:
             return None
 
 

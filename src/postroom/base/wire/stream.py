@@ -2,15 +2,13 @@
 
 import math
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
 from postroom.errors import BrokerError
-
-T = TypeVar("T")
 
 STREAM_SUFFIX = ".stream"
 """Ends the name of every stream. A stream is an append-only log with any number of readers."""
@@ -40,7 +38,7 @@ class Entry(Struct, frozen=True):
     offset: int
     message: Message
 
-    def decode(self, record: type[T]) -> T | None:
+    def decode[T](self, record: type[T]) -> T | None:
         """Decodes the JSON body into the type ``record``. Returns None if it does not fit, as for a stream's initial
         entry and those of foreign programs."""
         try:

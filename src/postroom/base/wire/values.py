@@ -11,7 +11,7 @@ from functools import cached_property, lru_cache
 from itertools import chain
 from operator import attrgetter
 from types import NoneType, UnionType
-from typing import Any, Final, Union, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 from msgspec import Struct
@@ -189,7 +189,7 @@ class ValueType:
                 new_body, new_shape = exact_classes.record(value, body, shape, candidates)
                 check_result(value, new_body, max_bytes)
                 changes = compare(value, self._read_back(new_body, new_shape), self._expected, finds_all_classes=True)
-            except (BadBody, WrongReply):
+            except BadBody, WrongReply:
                 break
             body, shape = new_body, new_shape
         return body, shape
@@ -351,7 +351,7 @@ def is_vague(annotation: Any) -> bool:
     """Returns whether an annotation leaves the values open, as ``dict[str, Any]`` and ``list | None`` do."""
     if annotation in _VAGUE:
         return True
-    if get_origin(annotation) not in (dict, list, Union, UnionType):
+    if get_origin(annotation) not in (dict, list, UnionType):
         return False
     arguments = [argument for argument in get_args(annotation) if argument not in (str, type(None))]
     return bool(arguments) and all(map(is_vague, arguments))

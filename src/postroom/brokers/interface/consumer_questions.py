@@ -2,7 +2,6 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from postroom.base.policy.report import ConsumerReport, HeldEventReport, have_all_answered
 from postroom.base.wire.states import CancelOutcome
@@ -18,8 +17,6 @@ from postroom.brokers.questions import (
     StatusQuestion,
 )
 
-A = TypeVar("A")
-
 
 class ConsumerQuestions(ABC):
     """The part of ``Broker`` that sends questions to running consumers and collects their answers."""
@@ -33,7 +30,7 @@ class ConsumerQuestions(ABC):
         consumer may answer twice. Returns when ``take`` returns true, when all have answered (if the broker can
         tell), or after ``seconds``. Raises BrokerError."""
 
-    def first_answer(self, question: Question, kind: type[A]) -> A | None:
+    def first_answer[A](self, question: Question, kind: type[A]) -> A | None:
         """Sends a question, and returns the first answer of this ``kind``, or None if none arrives within
         ``ANSWER_TIMEOUT``. Raises BrokerError."""
         answers: list[A] = []

@@ -50,7 +50,7 @@ class Publishing(ABC):
         return nullcontext()
 
     @abstractmethod
-    def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+    def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         """Publishes a request within ``timeout`` seconds, with the reply address in its headers.
 
         The future ``reply`` gets the first reply, or NoReply if none can arrive any more. NotPublished and

@@ -34,7 +34,7 @@ class LineLimits:
             self.load([name])
         return self._cache.get(name) or self._declared_by_level[name[:1]]
 
-    def with_rules(self, rules: KeyRules) -> "LineLimits":
+    def with_rules(self, rules: KeyRules) -> LineLimits:
         """Returns the limits that the same controls give under other rules."""
         return LineLimits(self._source, rules, self.version)
 

@@ -1,7 +1,7 @@
 """Files a queue's new events into its lines."""
 
 import time
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import structs
 
@@ -10,8 +10,6 @@ from postroom.base.policy.key_rules import KeyRules
 from .events import Arrival, ClaimedEvent
 from .lines import Lines
 from .store import LineStore
-
-E = TypeVar("E", Arrival, ClaimedEvent)
 
 FILING_BATCH_SIZE: Final = 2000
 BODIES_BATCH_SIZE: Final = 100
@@ -40,7 +38,7 @@ class Filer:
     def is_burst_recent(self) -> bool:
         return time.monotonic() < (self._burst_began or 0.0) + MAX_FILING_WAIT
 
-    def add_missing_keys(self, events: list[E], rules: KeyRules) -> list[E]:
+    def add_missing_keys[E: (Arrival, ClaimedEvent)](self, events: list[E], rules: KeyRules) -> list[E]:
         """Reads missing keys from the payloads, so that a new option also applies to the existing backlog."""
         incomplete_events = {event.number: event for event in events if rules.lacks_keys(event.headers)}
         if not incomplete_events:

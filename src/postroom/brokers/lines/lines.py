@@ -498,7 +498,7 @@ class Lines:
 
     # Building the lines again
 
-    def inherit(self, claims: Iterable[ClaimedEvent], outdated_lines: "Lines | None") -> None:
+    def inherit(self, claims: Iterable[ClaimedEvent], outdated_lines: Lines | None) -> None:
         """Tells new lines which events are held already. If they replace ``outdated_lines``, each key also keeps its
         hold and its wait for the rate, unless the options now name another key."""
         earlier_lines = None

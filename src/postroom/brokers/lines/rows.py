@@ -10,7 +10,7 @@ the rest is the tenant or key. The queue's own line has the empty name, and is s
 import math
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec import DecodeError, Struct, field, msgpack
 
@@ -25,7 +25,6 @@ MAX_CACHED: Final = 20_000
 HEAD: Final = ""
 """The key of the row with the ``Head``. Every change replaces it, so its version is that of all rows."""
 
-T = TypeVar("T")
 
 Entry = int | str
 """The number of an event, or the name of a line."""
@@ -222,7 +221,7 @@ class RowCache:
         self._stored.setdefault(key, (None, None))
         self._decoded[key] = self.used[key] = value
 
-    def get(self, key: str, decoder: "msgpack.Decoder[T]", default_state: bytes) -> T:
+    def get[T](self, key: str, decoder: msgpack.Decoder[T], default_state: bytes) -> T:
         """Returns a row's value. A row that does not exist has the state ``default_state``."""
         value = self._decoded.get(key)
         if value is None:

@@ -150,7 +150,7 @@ class MemoryBroker(Broker):
             return message
         return copy_message(message, message.headers | {h.DEADLINE: deadline + self.ahead})
 
-    def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+    def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         message.headers[h.REPLY_TO] = self.url
         self.pending.add(queue, message.id, reply)
         self.publish(queue, [message], delay=0, timeout=timeout)

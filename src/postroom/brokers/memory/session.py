@@ -35,8 +35,8 @@ MIN_TIMER_DELAY = 0.001
 class SharedState(Protocol):
     """The part of ``MemoryBroker`` that its sessions use."""
 
-    lock: "threading.RLock"
-    sessions: "list[MemorySession]"
+    lock: threading.RLock
+    sessions: list[MemorySession]
     pending: PendingRequests
     controls: MemoryControls
 

@@ -73,7 +73,7 @@ class PostgreSQLBroker(TableBroker):
         self.results = results(self._server)
         self.controls = PostgreSQLControls(self._rows)
 
-    def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
+    def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
         from postroom.brokers.tables.session import TableSession
 
         from .session_thread import PostgreSQLThread
@@ -96,12 +96,12 @@ class PostgreSQLBroker(TableBroker):
 
         return PostgreSQLSegments(self._link)
 
-    def diagnose(self, declared: Sequence[str] = ()) -> "Generator[Finding, None, bool]":
+    def diagnose(self, declared: Sequence[str] = ()) -> Generator[Finding, None, bool]:
         from . import diagnose
 
         return (yield from diagnose.server(self._server))
 
-    def hazards(self) -> "list[Problem]":
+    def hazards(self) -> list[Problem]:
         from . import diagnose
 
         with faults.as_broker_error(self._server):
@@ -116,7 +116,7 @@ class PostgreSQLBroker(TableBroker):
             connection.notify("")
         return counts
 
-    def risks(self) -> "Iterator[tuple[str, Finding]]":
+    def risks(self) -> Iterator[tuple[str, Finding]]:
         from . import diagnose
 
         return diagnose.risks(self._server)

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psycopg
 from msgspec import Struct
@@ -17,8 +17,6 @@ from psycopg.pq import TransactionStatus
 from . import arrays
 from .login import Credentials
 from .round_trip import PendingResult, PreparedStatements, RoundTrip, Statement
-
-_T = TypeVar("_T")
 
 SETUP_TIMEOUT: Final = 10.0
 """Seconds that the server may take for the setup queries of a new connection."""
@@ -86,10 +84,10 @@ class _DeadlineConnection(psycopg.Connection[Any]):
 
     deadline = math.inf
 
-    def wait(self, gen: Generator[Any, Any, _T], *args: Any, **kwargs: Any) -> _T:
+    def wait[T](self, gen: Generator[Any, Any, T], *args: Any, **kwargs: Any) -> T:
         return super().wait(gen if self.deadline == math.inf else self._in_time(gen), *args, **kwargs)
 
-    def _in_time(self, steps: Generator[Any, Any, _T]) -> Generator[Any, Any, _T]:
+    def _in_time[T](self, steps: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         try:
             wanted = next(steps)
             while True:
@@ -98,7 +96,7 @@ class _DeadlineConnection(psycopg.Connection[Any]):
                     raise psycopg.OperationalError("the server does not answer")
                 wanted = steps.send(ready)
         except StopIteration as end:
-            result: _T = end.value
+            result: T = end.value
             return result
 
 
@@ -227,7 +225,7 @@ class PostgreSQLConnection:
             os.close(self.fileno())
 
 
-_open: "weakref.WeakSet[PostgreSQLConnection]" = weakref.WeakSet()
+_open: weakref.WeakSet[PostgreSQLConnection] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:

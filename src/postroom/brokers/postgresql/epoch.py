@@ -71,7 +71,7 @@ def ensure(connection: PostgreSQLConnection) -> None:
     try:
         if not connection.execute(CURRENT):
             _begin(connection)
-    except (errors.ReadOnlySqlTransaction, errors.FeatureNotSupported, errors.InsufficientPrivilege):
+    except errors.ReadOnlySqlTransaction, errors.FeatureNotSupported, errors.InsufficientPrivilege:
         return  # a replica answers "not supported" when an unlogged table is read
 
 

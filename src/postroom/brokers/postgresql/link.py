@@ -113,7 +113,7 @@ class ListeningLink(Link):
             return [""]  # the next use fails, and says why
 
 
-_links: "weakref.WeakSet[Link]" = weakref.WeakSet()
+_links: weakref.WeakSet[Link] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:

@@ -42,7 +42,7 @@ class PostgreSQLRegistration(Struct, frozen=True):
     started: float
     found_previous: bool
 
-    def continues(self, previous: "PostgreSQLRegistration") -> bool:
+    def continues(self, previous: PostgreSQLRegistration) -> bool:
         """Returns whether the database certainly has everything that was committed during the previous session.
 
         A server that was stopped may have been given older files. These cannot contain the previous session."""

@@ -1,13 +1,11 @@
 """Logging in with a password that expires, such as an IAM token or a credential from Vault."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 
 from postroom.base.url import split, without_login
-
-_T = TypeVar("_T")
 
 
 class Credentials:
@@ -22,7 +20,7 @@ class Credentials:
         self._secrets = secrets
         self._current_url = current_url
 
-    def connect(self, connect: Callable[..., _T]) -> _T:
+    def connect[T](self, connect: Callable[..., T]) -> T:
         """Calls ``connect`` with the credentials as keyword arguments, and returns its result. If the server refuses
         them and there is no secrets file, asks the application for its current credentials, and tries once more if
         they differ. Exceptions propagate."""

@@ -34,7 +34,7 @@ def can_listen(connection: PostgreSQLConnection) -> bool:
             sender.execute("SELECT pg_notify($1, $1)", (channel,))
         has_arrived = _wait_for(connection, channel)
         connection.execute(f"UNLISTEN {channel}")
-    except (psycopg.Error, BrokerError):
+    except psycopg.Error, BrokerError:
         return False
     return has_arrived
 

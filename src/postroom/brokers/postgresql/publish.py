@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import psycopg
 
@@ -55,7 +55,6 @@ _RECONNECT_STATES: Final = ("25006", "42P01", "3F000", "57P01", "57P03")
 """SQLSTATEs that a new connection may cure: the server is read-only, lacks the tables, or is shutting down."""
 
 
-_T = TypeVar("_T")
 _Task = PublishCall | Callable[[], None] | str
 """Work for the thread: a call to publish, a function to run, or the payload of a notification."""
 _Commit = tuple[Sequence[str], float | None]
@@ -117,9 +116,9 @@ class PostgreSQLPublisher(TablePublisher):
             if payload := _payload(lane, events, due):
                 self._thread.put(payload)
 
-    def ask(self, act: Callable[[PostgreSQLConnection], _T], seconds: float) -> _T:
+    def ask[T](self, act: Callable[[PostgreSQLConnection], T], seconds: float) -> T:
         """Returns the result of ``act``, run in the publisher's thread. Raises BrokerError, also on a timeout."""
-        returned: list[_T] = []
+        returned: list[T] = []
         failed: list[Exception] = []
         answered = gate()
 

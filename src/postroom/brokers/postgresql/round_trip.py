@@ -26,7 +26,7 @@ Statement = tuple[str, Sequence[Any]]
 class PreparedStatements:
     """The prepared statements and type adapters of one connection."""
 
-    def __init__(self, driver: "Connection[Any]") -> None:
+    def __init__(self, driver: Connection[Any]) -> None:
         self.driver = driver
         self.adapter = Transformer(driver)
         self.names: dict[tuple[str, tuple[int, ...]], bytes] = {}
@@ -52,7 +52,7 @@ class RoundTrip:
         self.error: Exception | None = None
         self._pgconn.enter_pipeline_mode()
 
-    def execute(self, statement: str, values: Sequence[Any] = (), binary: bool = False) -> "PendingResult":
+    def execute(self, statement: str, values: Sequence[Any] = (), binary: bool = False) -> PendingResult:
         """Adds a statement to the current transaction, beginning one if necessary, and returns its future result.
         With ``binary``, the rows are sent in binary format."""
         if not self._open:
@@ -63,7 +63,7 @@ class RoundTrip:
                 self._add(*opening_statement)
         return self._add(within(statement, self._schema), values, binary=binary)
 
-    def commit(self) -> "PendingResult | None":
+    def commit(self) -> PendingResult | None:
         """Ends and sends the current transaction, if there is one. The returned result arrives after the commit."""
         if not self._open:
             return None
@@ -91,7 +91,7 @@ class RoundTrip:
         else:
             self.end()
 
-    def receive(self, until: "PendingResult | None") -> None:
+    def receive(self, until: PendingResult | None) -> None:
         """Waits until the result ``until`` has arrived, or all results if it is None."""
         if self._open:
             self._pgconn.send_flush_request()  # otherwise the server keeps its answers until the commit
@@ -101,7 +101,7 @@ class RoundTrip:
             self._statements.driver.close()
             raise
 
-    def _add(self, statement: str, values: Sequence[Any], binary: bool = False) -> "PendingResult":
+    def _add(self, statement: str, values: Sequence[Any], binary: bool = False) -> PendingResult:
         adapter = self._statements.adapter
         names = self._statements.names
         parameters = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
@@ -121,7 +121,7 @@ class RoundTrip:
         self._awaited.append(result)
         return result
 
-    def _receiving(self, until: "PendingResult | None") -> Generator[Wait, Ready | int, None]:
+    def _receiving(self, until: PendingResult | None) -> Generator[Wait, Ready | int]:
         pgconn = self._pgconn
         while pgconn.flush():
             if (yield Wait.RW) & Ready.R:
@@ -139,7 +139,7 @@ class RoundTrip:
             elif pgconn.status == ConnStatus.BAD:
                 raise self.error or OperationalError("the connection is lost")
 
-    def _receive(self, arrived: "PGresult") -> None:
+    def _receive(self, arrived: PGresult) -> None:
         result = self._awaited.popleft()
         result.arrived = arrived
         if result.prepares is not None and arrived.status != ExecStatus.COMMAND_OK:
@@ -155,7 +155,7 @@ class PendingResult:
     """The future result of a statement. Reading it blocks until it has arrived, and may raise psycopg.Error."""
 
     def __init__(
-        self, trip: RoundTrip, adapter: "abc.Transformer", prepares: tuple[str, tuple[int, ...]] | None = None
+        self, trip: RoundTrip, adapter: abc.Transformer, prepares: tuple[str, tuple[int, ...]] | None = None
     ) -> None:
         self.prepares = prepares
         self._trip = trip
@@ -172,7 +172,7 @@ class PendingResult:
         """The number of rows that the statement has returned or changed."""
         return self._received().command_tuples or 0
 
-    def _received(self) -> "PGresult":
+    def _received(self) -> PGresult:
         if self.arrived is None:
             self._trip.receive(self)
         assert self.arrived is not None

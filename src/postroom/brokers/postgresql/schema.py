@@ -310,7 +310,7 @@ _VERSION: Final = "SELECT coalesce(max(number), 0) FROM postroom.version"
 """Selects the schema's version, which is 0 if all tables were truncated."""
 
 
-def prepare(connection: "PostgreSQLConnection") -> None:
+def prepare(connection: PostgreSQLConnection) -> None:
     """Creates or upgrades the tables, and costs one query if they are current. Processes may call it concurrently.
 
     Raises psycopg.Error, or BrokerError if this role may not create the tables or a newer Postroom has made them."""
@@ -329,7 +329,7 @@ def prepare(connection: "PostgreSQLConnection") -> None:
         make(connection)
 
 
-def make(connection: "PostgreSQLConnection") -> None:
+def make(connection: PostgreSQLConnection) -> None:
     """Creates the missing tables and applies the pending upgrades. Raises psycopg.Error, or BrokerError if the server
     is too old or this role lacks the privileges."""
     from psycopg import errors

@@ -33,7 +33,7 @@ class PendingRead(Struct, eq=False):
 
     stream: str
     act: Callable[[PostgreSQLConnection], list[Entry]]
-    found: "Future[list[Entry]]"
+    found: Future[list[Entry]]
     new: bool = True
 
     def attempt(self, connection: PostgreSQLConnection) -> None:

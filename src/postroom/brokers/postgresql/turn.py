@@ -99,7 +99,7 @@ class PostgreSQLSubscription(TableSubscription, kw_only=True):
     """Whether a new epoch has just begun, so that consumers of the previous one may still run events with keys."""
     is_new: bool = True
     """Whether the next poll has yet to find out if the queue has events with keys."""
-    postponed: "dict[int, PendingStatement | None]" = field(default_factory=dict)
+    postponed: dict[int, PendingStatement | None] = field(default_factory=dict)
     """The settlements that wait for a locked row, in order, by the event's number. None is an acknowledgement. These
     events do not count as ``held``."""
 

@@ -17,7 +17,7 @@ Another program may create a queue without a notice, so absences also expire.
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from contextlib import aclosing, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -28,8 +28,6 @@ from postroom.errors import BrokerError
 from . import delays, topology
 from .amqp.connection import AMQPConnection, NotFound, Resource
 from .browse import QueueBrowser
-
-T = TypeVar("T")
 
 ROUTING_KEY: Final = "postroom.absences"
 CONFLICT: Final = "conflict"  # the kind of resource that is missing if an adopted queue has been verified
@@ -75,7 +73,7 @@ class Absences:
         self._expiries: dict[str, dict[Resource, float]] = {}  # by queue
         self._unchanged: dict[str, set[str]] = {}  # the queues of each recent lookup that have had no notice since
 
-    async def unless_missing(
+    async def unless_missing[T](
         self, resource: Resource, connection: AMQPConnection, find: Callable[[], Awaitable[T]]
     ) -> T | bool:
         """Returns False if the resource is known to be missing, and otherwise the result of ``find``."""

@@ -140,8 +140,8 @@ def tls_context(options: dict[str, str]) -> ssl.SSLContext:
     gets a new one, so that renewed certificates take effect. Raises SettingsError if a file cannot be read."""
     try:
         context = ssl.create_default_context(cafile=options.get("cafile"))
-        # Python 3.13 and newer set this flag. It rejects certificates without an authority key identifier, such as
-        # those that RabbitMQ's own TLS guide creates.
+        # This default flag rejects certificates without an authority key identifier, such as those that
+        # RabbitMQ's own TLS guide creates.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if "certfile" in options:
             context.load_cert_chain(options["certfile"], options.get("keyfile"))

@@ -114,7 +114,7 @@ class Arrivals:
         headers = {**delivery.message.headers, messages.RETURNED: True}
         try:
             await self._copies.reschedule(delivery, headers, 0.0)
-        except (ValueRefused, ValueError):  # it runs uncounted, which is better than not at all
+        except ValueRefused, ValueError:  # it runs uncounted, which is better than not at all
             if delivery.tag.subscription.holds(delivery.tag):
                 self.arrived([delivery])
 

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final
 
 from msgspec import json, structs
 
@@ -69,8 +69,6 @@ if TYPE_CHECKING:
 
     from .management import Management
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _management_log = logging.getLogger("postroom.management")
 
@@ -389,7 +387,7 @@ class RabbitMQBroker(Broker):
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
         self._request(dead_letters.add_dead, queue, letters)
 
-    def diagnose(self, declared: Sequence[str] = ()) -> "Generator[Finding, None, bool]":
+    def diagnose(self, declared: Sequence[str] = ()) -> Generator[Finding, None, bool]:
         from . import diagnose
 
         yield from diagnose.hosts(self._address)
@@ -398,11 +396,11 @@ class RabbitMQBroker(Broker):
         with suppress(BrokerError):  # the doctor's next questions will say why
             self._request(diagnose.adopted_queues, names, forms)
         yield from diagnose.declarations(self._management, list(forms))
-        yield from map(diagnose.weaker_promises, forms, forms.values())
+        yield from map(diagnose.weaker_promises, forms, forms.values(), strict=False)
         yield from diagnose.leaders(names, self._request)
         return True
 
-    def hazards(self) -> "list[Problem]":
+    def hazards(self) -> list[Problem]:
         from . import diagnose, policies
 
         unchecked: list[str] = []
@@ -416,7 +414,7 @@ class RabbitMQBroker(Broker):
     def unchecked_hazards(self) -> list[str]:
         return self._unchecked_hazards
 
-    def risks(self) -> "Iterator[tuple[str, Finding]]":
+    def risks(self) -> Iterator[tuple[str, Finding]]:
         from . import diagnose
 
         return diagnose.risks(self._address)
@@ -429,7 +427,7 @@ class RabbitMQBroker(Broker):
     def _has_delivery_limit(self, name: str) -> bool | None:
         return self._ask_management(lambda management: management.has_delivery_limit(name))
 
-    def _ask_management(self, ask: "Callable[[Management], T]") -> T | None:
+    def _ask_management[T](self, ask: Callable[[Management], T]) -> T | None:
         """Returns the result of calling ``ask`` with the management API, or None if the API is not configured or
         fails. A failure is logged, and the API is then not tried for ``MANAGEMENT_RETRY_DELAY`` seconds."""
         if self._management is None or time.monotonic() < self._ask_management_after:
@@ -451,7 +449,7 @@ class RabbitMQBroker(Broker):
             _management_log.info("RabbitMQ's management API at %s answers again", self._management.url)
         return answer
 
-    def _request(
+    def _request[T, *Ts](
         self,
         work: Callable[[AMQPConnection, *Ts], Awaitable[T]],
         *arguments: *Ts,
@@ -465,7 +463,7 @@ class RabbitMQBroker(Broker):
 
         return self._control.run(with_connection)
 
-    def _inspect(
+    def _inspect[T, *Ts](
         self,
         queues: Sequence[str],
         work: Callable[[AMQPConnection, *Ts], Awaitable[T]],
@@ -490,7 +488,7 @@ class RabbitMQBroker(Broker):
 
         return self._request(work_quietly)
 
-    def _ask_workers(self, ask: Callable[[AMQPConnection, *Ts], Awaitable[T]], *arguments: *Ts) -> T | None:
+    def _ask_workers[T, *Ts](self, ask: Callable[[AMQPConnection, *Ts], Awaitable[T]], *arguments: *Ts) -> T | None:
         """Like ``_request``, for a broadcast that is not essential. Returns None if it fails, or has just failed."""
 
         async def try_asking(connection: AMQPConnection) -> T | None:

@@ -96,7 +96,7 @@ class QueueBrowser:
     @classmethod
     async def on(
         cls, connection: AMQPConnection, queue: str, prefetch: int, start: Start | None = None, no_ack: bool = False
-    ) -> "QueueBrowser":
+    ) -> QueueBrowser:
         """Subscribes to the queue on a new channel, and returns the browser. ``start`` is a position in a stream.
         Raises BrokerError."""
         channel = await connection.channel()

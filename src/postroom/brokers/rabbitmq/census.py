@@ -80,6 +80,6 @@ async def _has_lost_node(address: Address) -> bool:
         async with asyncio.timeout(TIMEOUT):
             for host, port in address.hosts:
                 await (await reach(host, port, address)).close()
-    except (BrokerError, TimeoutError):
+    except BrokerError, TimeoutError:
         return True
     return False

@@ -78,7 +78,7 @@ class ConfirmChannel:
         connection: AMQPConnection,
         lock: Lock | None = None,
         settled: Callable[[Any, PublishResult], None] = _resolve,
-    ) -> "ConfirmChannel":
+    ) -> ConfirmChannel:
         """Opens a channel and enables publisher confirms. Raises BrokerError."""
         confirms = cls(await connection.channel(), lock or new_lock(), settled)
         await confirms.channel.call("confirm_select")

@@ -188,7 +188,7 @@ async def _shake_hands(sock: ssl.SSLSocket) -> None:
         try:
             sock.do_handshake()
             return
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             await asyncio.sleep(HANDSHAKE_POLL_INTERVAL)
 
 

@@ -107,7 +107,7 @@ async def consumers(connection: AMQPConnection, queues: Sequence[str]) -> dict[s
     return consumer_counts
 
 
-def sampled(samples: "Mapping[str, QueueSample]", queue: str, paused: bool) -> Figures | None:
+def sampled(samples: Mapping[str, QueueSample], queue: str, paused: bool) -> Figures | None:
     """Returns the queue's figures from the management API's samples, or None if a sample is missing."""
     own_samples = {name: samples[name] for name in (topology.dead(queue), *topology.parts(queue)) if name in samples}
     if (
@@ -121,7 +121,7 @@ def sampled(samples: "Mapping[str, QueueSample]", queue: str, paused: bool) -> F
     return _sum_figures(queue, counts, paused=paused)
 
 
-def with_activity(figures: Figures, samples: "Mapping[str, QueueSample]", queue: str) -> Figures:
+def with_activity(figures: Figures, samples: Mapping[str, QueueSample], queue: str) -> Figures:
     """Returns the figures with ``in_hand`` and ``rate``, summed over the queue, its shards and its urgent queues."""
     own_samples = [samples[name] for name in topology.parts(queue) if name in samples]
     in_hand = [sample.in_hand for sample in own_samples if sample.in_hand is not None]

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from contextvars import ContextVar
-from typing import Final, TypeVar
+from typing import Final
 
 from postroom.base.system.threads import gate, on_new_loop
 from postroom.errors import BrokerError
@@ -14,8 +14,6 @@ from postroom.errors import BrokerError
 from .amqp.connection import AMQPConnection
 from .connecting import ConnectionFactory, NodeCheck
 from .io_thread import IOThread
-
-T = TypeVar("T")
 
 IDLE_TIMEOUT: Final = 30.0
 """Seconds after which an unused connection is closed."""
@@ -101,7 +99,7 @@ class ControlThread:
                 new_thread.stop()
         return thread.service
 
-    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Returns the result of ``work``, which must have a deadline of its own. If the caller is interrupted, as by
         Ctrl-C, ``work`` is cancelled and may clean up first."""
         try:
@@ -137,7 +135,7 @@ class ControlThread:
             raise
         return outcome.result()
 
-    async def _run_once(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _run_once[T](self, work: Callable[[], Awaitable[T]]) -> T:
         pool = ControlConnections(asyncio.get_running_loop(), self._connect)
         _pool.set(pool)
         try:

@@ -87,7 +87,7 @@ def weaker_promises(queue: str, form: str) -> Finding:
     )
 
 
-def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[Finding]:
+def declarations(api: Management | None, foreign: Sequence[str]) -> Iterator[Finding]:
     """Yields findings about the queues' arguments and about policies, or only a warning without the management API.
     The arguments of the ``foreign`` (adopted) queues are not checked. AMQP shows no policies, and only those
     arguments that RabbitMQ compares when a queue is redeclared."""

@@ -4,7 +4,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import Lock, new_lock, serve
@@ -17,10 +17,7 @@ class Service(Protocol):
     async def close(self) -> None: ...
 
 
-S = TypeVar("S", bound=Service)
-
-
-class IOThread(Generic[S]):
+class IOThread[S: Service]:
     """Runs the service that ``make`` creates, until ``stop``. Raises RuntimeError if no thread can be started."""
 
     service: S

@@ -156,7 +156,7 @@ class HarmfulPolicy(Struct, frozen=True):
         return f"queue {name}{more}", f"A policy sets {self.key} = {value}. {RULES[self.kind][self.key].effect}."
 
 
-def findings(api: "Management") -> Iterator[Finding]:
+def findings(api: Management) -> Iterator[Finding]:
     """Yields the doctor's warnings about all policies and limits that can do harm. Raises BrokerError."""
     for harm in _find_harmful_policies(api, lambda rule, value, row: rule.applies(value, row)):
         yield Finding.warning(*harm.describe(), REMEDY)
@@ -164,7 +164,7 @@ def findings(api: "Management") -> Iterator[Finding]:
         yield Finding.warning("virtual host", _limit_text(key, used, limit), "postroom help harmful-policy")
 
 
-def hazards(api: "Management") -> list[Problem]:
+def hazards(api: Management) -> list[Problem]:
     """Returns the policies and limits that endanger events now. Raises BrokerError."""
     problems = []
     for harm in _find_harmful_policies(
@@ -187,7 +187,7 @@ def _limit_text(key: str, used: int, limit: int) -> str:
     return f"The virtual host's limit {key} is {limit:,}, and {used:,} are in use. At the limit, {LIMITS[key]}."
 
 
-def _find_harmful_policies(api: "Management", select: Callable[[Rule, Any, Row], bool]) -> Iterator[HarmfulPolicy]:
+def _find_harmful_policies(api: Management, select: Callable[[Rule, Any, Row], bool]) -> Iterator[HarmfulPolicy]:
     rows = api.rows("queues", _COLUMNS)
     harms: dict[tuple[str, str], dict[str, Any]] = {}
     for name, kind in _classify_queues(api.queues(), rows):

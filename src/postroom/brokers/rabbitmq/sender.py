@@ -58,7 +58,7 @@ class BatchMessage(OutgoingMessage, eq=False, kw_only=True):
     """One message of a ``PublishBatch``. ``state`` is one of the constants above, and ``why`` explains FAILED and
     UNKNOWN. ``channel`` is the channel that it was sent on. ``again`` is true for its second attempt."""
 
-    call: "PublishBatch"
+    call: PublishBatch
     state: int = UNSENT
     why: str = ""
     again: bool = False
@@ -78,7 +78,7 @@ class PublishBatch(Struct, eq=False):
     settled: Gate  # opens when all items are settled
     items: list[BatchMessage] = []
     urgent: set[str] = set()  # the queues or shards for which it has urgent events
-    sender: "Sender | None" = None
+    sender: Sender | None = None
     given_up: bool = False  # none of its items is sent from now on
     why: str = ""
 

@@ -37,7 +37,7 @@ class Tag(Struct, eq=False):
     """A delivery tag, with the channel on which it is valid. ``returns`` is RabbitMQ's count, which includes the
     harmless ones. ``headers`` are those that RabbitMQ has, without any note."""
 
-    subscription: "RabbitMQSubscription"
+    subscription: RabbitMQSubscription
     channel: Channel
     number: int
     returns: int
@@ -63,8 +63,8 @@ class SubscriptionOwner(Protocol):
 
     @property
     def arrivals(self) -> ArrivalHandler: ...
-    def realign(self, subscription: "RabbitMQSubscription") -> None: ...
-    def taken_back(self, subscription: "RabbitMQSubscription", channel: Channel, why: str) -> None: ...
+    def realign(self, subscription: RabbitMQSubscription) -> None: ...
+    def taken_back(self, subscription: RabbitMQSubscription, channel: Channel, why: str) -> None: ...
     def throttle_of(self, queue: str) -> Throttle | None: ...
 
 
@@ -151,7 +151,7 @@ class RabbitMQSubscription:
         return channel
 
     @property
-    def void(self) -> "asyncio.Future[None]":
+    def void(self) -> asyncio.Future[None]:
         """A future that completes when the current deliveries become invalid."""
         if self._void is None:
             self._void = asyncio.get_running_loop().create_future()

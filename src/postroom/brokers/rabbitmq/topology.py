@@ -323,6 +323,6 @@ async def may_use(connection: AMQPConnection, name: str) -> bool:
         async with await connection.channel() as channel:
             await channel.call("basic_qos", prefetch_count=1)
             await channel.call("basic_consume", queue=name)
-    except (NotFound, NotPermitted):
+    except NotFound, NotPermitted:
         return False
     return True

@@ -66,7 +66,7 @@ class SQLiteBroker(TableBroker):
         self.results = results(self.path)
         self.controls = SQLiteControls(self._rows, self._writing)
 
-    def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
+    def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
         from postroom.brokers.tables.session import TableSession
 
         from .session_thread import SQLiteThread
@@ -107,12 +107,12 @@ class SQLiteBroker(TableBroker):
 
         return SQLiteSegments(self.path, of_broker=True)
 
-    def diagnose(self, declared: Sequence[str] = ()) -> "Generator[Finding, None, bool]":
+    def diagnose(self, declared: Sequence[str] = ()) -> Generator[Finding, None, bool]:
         from . import diagnose
 
         return (yield from diagnose.file(Path(self.path)))
 
-    def hazards(self) -> "list[Problem]":
+    def hazards(self) -> list[Problem]:
         from . import diagnose
 
         self._rows("SELECT 1 FROM queues LIMIT 1")  # Raises for an unreadable file, which is no write problem.
@@ -261,7 +261,7 @@ class SQLiteBroker(TableBroker):
             sockets = [] if number is None else wake.waiting(connection, number)
         wake.notify(self.path, sockets, number or wake.ANYTHING, events)
 
-    def _replies(self) -> "SQLiteReplies":
+    def _replies(self) -> SQLiteReplies:
         from .replies import SQLiteReplies
 
         return SQLiteReplies(self.path)

@@ -26,7 +26,7 @@ from _queue import Empty, SimpleQueue  # queue's own may be gevent's
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import ServiceThread, gate, new_lock, sleep
@@ -34,9 +34,6 @@ from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
 from . import faults, schema, sidecar_files
-from .placeholders import FACTORY
-
-T = TypeVar("T")
 
 # Bytes of SQLite's file format: https://www.sqlite.org/walformat.html and os_unix.c.
 _SHARED: Final = (0x40000002, 510)
@@ -300,7 +297,7 @@ def connect(path: str, deadline: float) -> sqlite3.Connection:
     Waits for a locked file until ``deadline`` (by ``time.monotonic``). Raises sqlite3.Error, or BrokerError for a
     file of another program or of a newer Postroom."""
     # SQLite's busy timeout is off: it sleeps up to 0.1 s at a time, and ``retry_while_locked`` reacts faster.
-    connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False, factory=FACTORY)
+    connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
     try:
         retry_while_locked(lambda: schema.prepare(connection, path), deadline)
     except BaseException:
@@ -311,7 +308,7 @@ def connect(path: str, deadline: float) -> sqlite3.Connection:
     return connection
 
 
-def retry_while_locked(act: Callable[[], T], deadline: float) -> T:
+def retry_while_locked[T](act: Callable[[], T], deadline: float) -> T:
     """Calls ``act`` and returns its result. Retries until ``deadline`` while the file is locked."""
     pause = 0.0002  # It grows from 0.2 ms to 5 ms, with jitter so that waiting processes do not retry together.
     while True:
@@ -394,7 +391,7 @@ class IndexLock:
         return os.fstat(self._descriptor).st_nlink > 0
 
 
-_indexes: "weakref.WeakValueDictionary[str, IndexLock]" = weakref.WeakValueDictionary()
+_indexes: weakref.WeakValueDictionary[str, IndexLock] = weakref.WeakValueDictionary()
 
 
 def index_lock(path: str) -> IndexLock | None:
@@ -459,7 +456,7 @@ class _PendingFork:
 
 
 _closed: list[Handle] = []
-_forked: "SimpleQueue[None]" = SimpleQueue()
+_forked: SimpleQueue[None] = SimpleQueue()
 
 
 def _before_fork() -> None:

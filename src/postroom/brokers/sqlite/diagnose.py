@@ -12,6 +12,7 @@ from postroom.base.databases.tables import BROKER_FILE_ID
 from postroom.base.finding import Finding
 from postroom.base.problem import Problem
 from postroom.base.system.disks import find_nearly_full
+from postroom.base.system.files import is_absent
 from postroom.brokers import mounts
 from postroom.brokers.shared_findings import low_disk, no_writes
 
@@ -34,7 +35,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
     """Yields findings about the file and its folder. Returns whether the file exists and can be used."""
     yield Finding.ok("versions", f"SQLite {sqlite3.sqlite_version}")
     folder = path.parent
-    if not folder.is_dir():
+    if is_absent(folder) or folder.is_file():
         yield Finding.problem(
             "file", f"the folder {folder} does not exist", f"mkdir -p {folder}, or correct the broker's URL"
         )
@@ -53,7 +54,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
         yield Finding.problem(
             "file", f"this user cannot write to {folder}", "give it access: SQLite makes files beside its own"
         )
-    if not path.exists():
+    if is_absent(path):
         for disk in find_nearly_full([str(folder)]):  # the list of problems has it once the file exists
             make_finding = Finding.problem if disk.critical else Finding.warning
             yield make_finding("file", disk.describe(), "make room")

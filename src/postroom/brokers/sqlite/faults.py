@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from postroom.base.system.files import is_absent
 from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
@@ -44,7 +45,7 @@ def explain(error: Exception, path: str) -> str:
     if file.is_dir():
         # Docker makes a folder if the file to be mounted does not exist.
         return mounts.find_location_problem(path) or f"{path} is a folder: the broker's URL must name a file"
-    if not file.parent.is_dir():
+    if is_absent(file.parent) or file.parent.is_file():
         return f"the folder {file.parent} does not exist: create it, or correct the broker's URL"
     if advice := explain_unshared_files(error, path):
         return advice

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import astuple
 
+from postroom.base.system.files import is_absent
 from postroom.brokers.segments import (
     BEGAN,
     BUCKETS,
@@ -144,7 +145,7 @@ class SQLiteSegments:
         return True
 
     def trim(self, before: float, size: int) -> None:
-        has_more = self._file.exists()
+        has_more = not is_absent(self._file)
         while has_more:
             with self._writing() as connection:
                 is_too_large = _used_bytes(connection) > size * TRIM_TO
@@ -157,7 +158,7 @@ class SQLiteSegments:
                 )
 
     def size(self) -> int:
-        return self._file.stat().st_size if self._file.exists() else 0
+        return 0 if is_absent(self._file) else self._file.stat().st_size
 
     def _rows(self, statement: str, *values: Any) -> list[Any]:
         with self._connection(create=False) as connection:
@@ -176,7 +177,7 @@ class SQLiteSegments:
         """Yields a connection. If the file or its tables are missing, creates them with ``create``, and otherwise
         yields None. Converts OSError and sqlite3.Error, also of the block, into BrokerError."""
         try:
-            if not self._file.exists():
+            if is_absent(self._file):
                 if not create:
                     yield None
                     return

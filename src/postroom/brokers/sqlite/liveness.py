@@ -217,7 +217,7 @@ class Lock:
             os.close(self._file)
 
 
-_held: "weakref.WeakValueDictionary[tuple[int, str], Lock]" = weakref.WeakValueDictionary()
+_held: weakref.WeakValueDictionary[tuple[int, str], Lock] = weakref.WeakValueDictionary()
 
 
 def _after_fork_in_child() -> None:

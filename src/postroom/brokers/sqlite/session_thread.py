@@ -80,7 +80,7 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             except SessionLost as error:
                 self._lose(str(error))
                 return
-            except (sqlite3.DataError, MemoryError):  # too large for one result
+            except sqlite3.DataError, MemoryError:  # too large for one result
                 if not keyed.halve_batch():
                     raise
                 continue

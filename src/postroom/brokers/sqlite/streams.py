@@ -59,7 +59,7 @@ class StreamFollower:
         self._stream = stream
         self._since: float | None = None
         """The time that was passed to ``seek``, if it was called."""
-        self._start = 0
+        self._start: int = 0
         """The offset before the first entry since that time, in the file that is open."""
         self._last: str | None = None
         """The id of the entry that was read last."""

@@ -284,7 +284,7 @@ class SQLiteTurn:
             deliveries, size = claim(
                 self._connection, self._session, subscription.queue, subscription.id, places, limit
             )
-        except (sqlite3.DataError, MemoryError):  # too large for one result: claim fewer next time
+        except sqlite3.DataError, MemoryError:  # too large for one result: claim fewer next time
             if limit == 1:
                 raise
             subscription.limit = limit // 2

@@ -192,7 +192,7 @@ def _sweep(folder: str) -> None:
         for path in Path(folder).iterdir():
             try:
                 probe.connect(os.fspath(path))
-            except (ConnectionRefusedError, FileNotFoundError):  # nobody listens, or a link leads nowhere
+            except ConnectionRefusedError, FileNotFoundError:  # nobody listens, or a link leads nowhere
                 path.unlink(missing_ok=True)
             except OSError:  # not one of Postroom's sockets
                 continue

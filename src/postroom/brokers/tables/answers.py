@@ -13,7 +13,7 @@ MAX_LIST_LENGTH: Final = 300
 """A question whose list of queues has more characters asks about all queues instead."""
 
 _reports: Final = msgspec.json.Decoder(ConsumerReport)
-_event_answer_decoder: "Final[msgspec.json.Decoder[bool | HeldEventReport | None]]" = msgspec.json.Decoder(
+_event_answer_decoder: Final[msgspec.json.Decoder[bool | HeldEventReport | None]] = msgspec.json.Decoder(
     bool | HeldEventReport | None
 )
 

@@ -167,7 +167,7 @@ class TableBroker(Broker):
         """Notifies consumers that this many events may have become ready."""
 
     @abstractmethod
-    def _replies(self) -> "Replies":
+    def _replies(self) -> Replies:
         """Returns a reader of this process's replies, with a new address."""
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
@@ -181,7 +181,7 @@ class TableBroker(Broker):
             text = f"the limits of queue {controls[0].queue!r} may or may not be changed: {error}; set them again"
             raise PublishUnknown(text, [change.id for change in messages]) from error
 
-    def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+    def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         from .requests import TableRequests
         from .watch import own
 

@@ -64,7 +64,7 @@ class SessionCommand(Struct):
 
     act: Callable[[Turn], object]
     generation: int | None = None
-    answer: "asyncio.Future[bool | ValueRefused] | None" = None
+    answer: asyncio.Future[bool | ValueRefused] | None = None
     durable: bool = True
 
 

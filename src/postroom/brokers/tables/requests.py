@@ -46,7 +46,7 @@ class TableRequests(DatabaseWatcher[Replies, None]):
         self._trouble = ErrorBackoff(logging.getLogger("postroom"))
         process_hooks.disconnecting_at_exit[self] = TableRequests.close
 
-    def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+    def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         self._pending.add(queue, message.id, reply)
         message.headers[h.REPLY_TO] = self._channel.address
         self.add(None)

@@ -46,7 +46,7 @@ class TableSession(HoldingSession):
         loop: asyncio.AbstractEventLoop,
         listener: Listener,
         broker: TableBroker,
-        new_thread: Callable[["TableSession"], DatabaseThread],
+        new_thread: Callable[[TableSession], DatabaseThread],
     ) -> None:
         self._loop = loop
         self._listener = listener

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, ClassVar, Generic
+from typing import Any, ClassVar
 
 from postroom.brokers.lines.store import LineStore
 from postroom.brokers.lines.subscription import KeyedSubscription
@@ -20,10 +20,10 @@ from .claims import Pause, TableSubscription
 from .commands import CommandQueue, SessionCommand
 from .error_backoff import ErrorBackoff
 from .session import TableSession
-from .subscriptions import S, TableSubscriptions
+from .subscriptions import TableSubscriptions
 
 
-class SessionThread(ABC, Generic[S]):
+class SessionThread[S: TableSubscription](ABC):
     """The daemon thread that does the database work of a ``TableSession``.
 
     A subclass implements the abstract methods, and calls those from ``_entered`` to ``_post``. ``kind`` names the

@@ -1,14 +1,11 @@
 """A session's subscriptions, of which only the active ones cost anything."""
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Generic, TypeVar
 
 from .claims import TableSubscription
 
-S = TypeVar("S", bound=TableSubscription)
 
-
-class TableSubscriptions(Generic[S]):
+class TableSubscriptions[S: TableSubscription]:
     """The subscriptions of a session's thread, by queue.
 
     A worker may subscribe to a thousand queues, most of which are empty. So the thread's loops go through ``active``.

@@ -4,7 +4,7 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from postroom.base.system.threads import ServiceThread
 
@@ -27,11 +27,7 @@ class NotificationSource(Protocol):
         """Disconnects."""
 
 
-C = TypeVar("C", bound=NotificationSource)
-T = TypeVar("T")
-
-
-class DatabaseWatcher(ABC, Generic[C, T]):
+class DatabaseWatcher[C: NotificationSource, T](ABC):
     """Watches the database for all threads of one process (see ``own``). ``T`` describes what a caller waits for."""
 
     def __init__(self, name: str, channel: C) -> None:
@@ -80,10 +76,7 @@ class DatabaseWatcher(ABC, Generic[C, T]):
         return notifications
 
 
-W = TypeVar("W", bound=DatabaseWatcher[Any, Any])
-
-
-def own(watches: dict[int, W], new: Callable[[], W]) -> W:
+def own[W: DatabaseWatcher[Any, Any]](watches: dict[int, W], new: Callable[[], W]) -> W:
     """Returns this process's watch from ``watches``, which is keyed by process id, creating it with ``new`` if
     necessary. A forked child must not use its parent's."""
     pid = os.getpid()

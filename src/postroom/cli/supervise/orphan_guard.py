@@ -19,7 +19,7 @@ exit 0
 """
 
 
-def guard(group: int, grace: float) -> "subprocess.Popen[bytes]":
+def guard(group: int, grace: float) -> subprocess.Popen[bytes]:
     """Starts a process that terminates the process group if the supervisor dies: with SIGTERM, and with SIGKILL
     ``grace`` seconds later. Once the group has exited, end it by passing a line to its ``communicate``."""
     return subprocess.Popen(

@@ -38,7 +38,7 @@ class ProgramOutput:
     def _object(self, program: str, text: str) -> str:
         try:
             fields = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             fields = None
         if not isinstance(fields, dict):
             fields = {"time": round(time.time(), 3), "message": text}

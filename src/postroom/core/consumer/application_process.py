@@ -10,15 +10,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
 from postroom.base.system.child_processes import python_command, restore_python_path
 from postroom.core.executor.protocol import Start
 from postroom.errors import PostroomError
-
-T = TypeVar("T")
 
 
 class NoAnswer(PostroomError):
@@ -30,7 +28,7 @@ class _ConnectedProcess(NamedTuple):
     connection: socket.socket
 
 
-class ApplicationProcess(Generic[T]):
+class ApplicationProcess[T]:
     """Runs ``python -m MODULE``, which must call ``serve``. The process starts with the first call, and again after a
     failure or ``max_age`` seconds. With ``quiet``, its output is discarded."""
 
@@ -54,7 +52,7 @@ class ApplicationProcess(Generic[T]):
                 if line := reader.readline():
                     return self._decode(line)
             problem = f"its process has exited with status {process.wait(timeout)}"
-        except (TimeoutError, subprocess.TimeoutExpired):
+        except TimeoutError, subprocess.TimeoutExpired:
             problem = f"it has not finished within {timeout:.0f} s"
         except (OSError, msgspec.MsgspecError) as error:
             problem = str(error)

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system.child_processes import handle_signal
@@ -32,8 +32,6 @@ from .recording.log import ConsumerLog
 from .recording.metrics import MetricsWriter
 from .reporting.health import HealthPages
 from .until_empty import connect_with_timeout
-
-T = TypeVar("T")
 
 
 def run(
@@ -59,7 +57,7 @@ def run(
     handlers_loop = CallersLoop()
     current_loop.set(handlers_loop)
 
-    def wait(coroutine: Coroutine[Any, Any, T]) -> T:
+    def wait[T](coroutine: Coroutine[Any, Any, T]) -> T:
         # The tasks that a lifespan has started run meanwhile.
         return handlers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
 

@@ -47,7 +47,7 @@ class ServingPool(Protocol):
     def isolate(self, suspect: InFlightEvent) -> bool:
         """Takes over a suspect to run it alone. Returns False if there is no separate process for that."""
 
-    def running_suspects(self, queue: "QueueState") -> list[InFlightEvent]:
+    def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
         """Returns the queue's events that run in isolation."""
 
 
@@ -62,11 +62,11 @@ class QueueState:
     def __init__(
         self,
         declaration: QueueDeclaration,
-        active: "ActiveQueues[QueueState]",
+        active: ActiveQueues[QueueState],
         origin: Origin,
         since: float,
-        create_gate: Callable[["QueueState"], Gate],
-        create_recovery: Callable[["QueueState"], Recovery],
+        create_gate: Callable[[QueueState], Gate],
+        create_recovery: Callable[[QueueState], Recovery],
     ) -> None:
         self.active = active
         self.declaration = declaration

@@ -50,7 +50,7 @@ class StopRequest:
             self.failed = True
             self.request()
 
-    async def wait_unless_stopped(self, future: "asyncio.Future[Any]") -> bool:
+    async def wait_unless_stopped(self, future: asyncio.Future[Any]) -> bool:
         """Waits for ``future``. Returns False if a shutdown is requested first."""
         stop_task = self._loop.create_task(self.requested.wait())
         futures: set[asyncio.Future[Any]] = {future, stop_task}

@@ -137,7 +137,7 @@ class HandlerTasks:
         if self._end is not None and not self._end.done() and not self._tasks:
             self._end.set_result(None)
 
-    def _ended(self, slot: Slot, task: "asyncio.Task[None]") -> None:
+    def _ended(self, slot: Slot, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         work = self._unstarted.pop(slot, None)
         if work is not None:  # The task was cancelled before it started.
@@ -245,7 +245,7 @@ class HandlerTasks:
             self._waiting.appendleft([item for item, _, _ in half])
 
 
-def _cancel(task: "asyncio.Task[None]", statements: StatementScope) -> None:
+def _cancel(task: asyncio.Task[None], statements: StatementScope) -> None:
     if task.cancel():
         statements.cancel()
 

@@ -19,7 +19,7 @@ class CallersLoop(HandlerLoop):
     def _start(self) -> None:
         """Does nothing, because ``wait`` runs the loop."""
 
-    def wait(self, future: "futures.Future[Any]") -> None:
+    def wait(self, future: futures.Future[Any]) -> None:
         if (loop := self._loop) is None:
             futures.wait([future])
             return

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from postroom.base.wire.event import Event, event_of, listening_to_done
 from postroom.core.runtime.attempt import Attempt
@@ -22,7 +22,6 @@ from .slot import Slot
 
 log = logging.getLogger("postroom")
 
-T = TypeVar("T")
 
 ItemOrBatch = Item | list[Item]
 """An event, or a batch."""
@@ -174,7 +173,9 @@ def _open(runner: QueueRunner, items: list[Item], decoded: list[Opened]) -> None
         decoded.append((item, event_of(runner.name, item), payload))
 
 
-def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> tuple[T | None, BaseException | None]:
+def _attempt[T](
+    slot: Slot, place: int, act: Callable[..., T], *arguments: Any
+) -> tuple[T | None, BaseException | None]:
     """Calls ``act`` within the time limit of the event at ``place``. Returns its result and any exception that it
     raised."""
     result: T | None = None

@@ -105,7 +105,7 @@ class _Counter:
         return ConnectionCount(limit, free, is_pooled=self._is_pooled, busy=busy)
 
 
-def _admits_writer(sqlite: "OutboxDatabase") -> bool:
+def _admits_writer(sqlite: OutboxDatabase) -> bool:
     """Returns whether another job may write to the SQLite database, which requires WAL mode.
 
     In WAL mode, this blocks until the write lock is free. The consumer treats a slow reply as if it were False.

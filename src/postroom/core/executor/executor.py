@@ -106,7 +106,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     work(channel, declared, start, log)
 
 
-def work(channel: "ConsumerChannel", declared: Declared, start: Start, log: handler_log.HandlerLog) -> None:
+def work(channel: ConsumerChannel, declared: Declared, start: Start, log: handler_log.HandlerLog) -> None:
     """Forks as often as the consumer asks, and then runs handlers or hooks until it is told to stop. Each forked
     process continues here."""
     while isinstance(message := next(channel.inbox), Fork | Announce):
@@ -141,7 +141,7 @@ def _announcing_shutdown(inbox: Iterator[Any], stops: ExitStack) -> Iterator[Any
         yield message
 
 
-def _prepare_fork(channel: "ConsumerChannel") -> str:
+def _prepare_fork(channel: ConsumerChannel) -> str:
     """Has the extensions close their connections. Returns why a fork is still unsafe, or "" if it is safe."""
     for extension in current().extensions.select(Extension.before_fork):
         extension.before_fork()
@@ -149,7 +149,7 @@ def _prepare_fork(channel: "ConsumerChannel") -> str:
 
 
 def _serve(
-    started: list[Started], serve: Serve, start: Start, channel: "ConsumerChannel", log: handler_log.HandlerLog
+    started: list[Started], serve: Serve, start: Start, channel: ConsumerChannel, log: handler_log.HandlerLog
 ) -> None:
     if serve.threads != 1:
         share_one_heap()

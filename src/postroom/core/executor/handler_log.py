@@ -23,7 +23,7 @@ Running = tuple[str, Sequence[str]]
 """A queue, and the ids of its events that run together: one, or those of a batch."""
 
 
-def log_to_stderr(style: LogStyle) -> "HandlerLog":
+def log_to_stderr(style: LogStyle) -> HandlerLog:
     """Adds a ``HandlerLog`` to the root logger and returns it. Also makes stdout line-buffered, and patches
     ``basicConfig`` to remove the handler. Call this before the application is imported, and ``HandlerLog.imported``
     afterwards."""
@@ -193,5 +193,5 @@ def _timezone(name: str) -> tzinfo | None:
             return ZoneInfo.from_file(file)
     except FileNotFoundError:
         return UTC
-    except (KeyError, OSError, ValueError):  # a name that only the system understands
+    except KeyError, OSError, ValueError:  # a name that only the system understands
         return None

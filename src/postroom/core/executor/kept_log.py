@@ -56,7 +56,7 @@ def _wrap_logging() -> None:
         finally:
             _accepted.reset(token)
         for accepted_record in accepted:
-            if accepted_record is not record:  # Since Python 3.12, a filter may return a changed copy.
+            if accepted_record is not record:  # A filter may return a changed copy.
                 _keep(attempt, accepted_record)
                 return
         if accepted or not self.hasHandlers():

@@ -55,7 +55,7 @@ class Lifespans:
             with around_start():
                 self._stack.close()
 
-    def _start(self, lifespan: "Lifespan[Any]") -> None:
+    def _start(self, lifespan: Lifespan[Any]) -> None:
         if not lifespan.is_async:
             self._stack.enter_context(lifespan.run())
             return
@@ -64,14 +64,14 @@ class Lifespans:
         if self._on_timeout is not None:
             manager.ended.add_done_callback(partial(self._ended, lifespan.name))
 
-    def _timed_out(self, lifespan: "Lifespan[Any]") -> None:
+    def _timed_out(self, lifespan: Lifespan[Any]) -> None:
         assert self._on_timeout is not None
         self._on_timeout(
             f"the lifespan {lifespan.name} has not started within {lifespan.timeout:g} s: check what it waits for, "
             "or give it more time with lifespan(…, timeout=SECONDS)"
         )
 
-    def _ended(self, name: str, ended: "Future[None]") -> None:
+    def _ended(self, name: str, ended: Future[None]) -> None:
         if self._closing:
             return
         error = ended.exception()

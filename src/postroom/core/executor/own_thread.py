@@ -10,13 +10,10 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TypeVar
 
 from postroom.base.system import idle_threads
 from postroom.base.system.threads import call_into_future
 from postroom.base.text.printable import safe_record
-
-T = TypeVar("T")
 
 
 class OwnThread:
@@ -25,7 +22,7 @@ class OwnThread:
 
     With ``retire``, a thread that stays idle calls that function, and ends if it returns True."""
 
-    def __init__(self, name: str | None, retire: Callable[["OwnThread"], bool] | None = None) -> None:
+    def __init__(self, name: str | None, retire: Callable[[OwnThread], bool] | None = None) -> None:
         self._retire = retire
         self._work: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         if name is not None:
@@ -55,7 +52,7 @@ class OwnThread:
         """Calls ``work`` on the thread, without waiting. If it raises, the process exits."""
         self._work.put(work)
 
-    def call(self, work: Callable[[], T]) -> T:
+    def call[T](self, work: Callable[[], T]) -> T:
         """Calls ``work`` on the thread, and returns its result or raises its exception."""
         outcome: Future[T] = Future()
         self.begin(partial(call_into_future, outcome, work))

@@ -53,7 +53,7 @@ class OutcomeReport:
         runner: QueueRunner,
         scoreboard: Scoreboard,
         send: Callable[..., None],
-        waiting: "SimpleQueue[None] | None" = None,
+        waiting: SimpleQueue[None] | None = None,
         measures_memory: bool = False,
         errors: dict[int, BaseException] | None = None,
     ) -> None:

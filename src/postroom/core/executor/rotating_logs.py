@@ -86,7 +86,7 @@ def _lock_current_file(handler: Any, lock: int) -> None:
 def _has_current_file(handler: Any) -> bool:
     try:
         return os.path.samestat(handler._postroom_file, os.stat(handler.baseFilename))  # noqa: PTH116 - it is quicker
-    except (AttributeError, FileNotFoundError):  # This is its first record, or the file has just been renamed.
+    except AttributeError, FileNotFoundError:  # This is its first record, or the file has just been renamed.
         return False
 
 

@@ -23,7 +23,7 @@ def of_thread(thread: int) -> str:
     return "" if frame is None else _format_frames([caller for caller, _ in traceback.walk_stack(frame)])
 
 
-def of_task(task: "asyncio.Task[Any]") -> str:
+def of_task(task: asyncio.Task[Any]) -> str:
     """Returns the stack trace of the handler in this task, through all coroutines that it awaits."""
     return _format_frames(list(_awaited_frames(task.get_coro()))[::-1])
 

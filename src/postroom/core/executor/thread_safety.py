@@ -16,7 +16,7 @@ from postroom.core.queues import registry
 from postroom.core.runtime.attempt import running
 
 _unguarded_chdir: Final = os.chdir
-_guard: "ProcessGuard | None" = None
+_guard: ProcessGuard | None = None
 
 
 class ProcessIsShared(BaseException):

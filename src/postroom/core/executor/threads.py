@@ -73,7 +73,7 @@ class ThreadPool:
         self.threads.append(HandlerThread(thread, slot))
         return self.threads[-1]
 
-    def acquire(self, queue: "QueueThreads", on_main_thread: bool) -> HandlerThread | None:
+    def acquire(self, queue: QueueThreads, on_main_thread: bool) -> HandlerThread | None:
         """Returns an idle or new thread for the queue. If all are busy, returns None, and ``release`` hands the queue
         one later. It prefers a thread that last ran this queue, because its handler may have created objects that are
         bound to it."""
@@ -136,13 +136,13 @@ class ThreadPool:
         self._free_slots.append(thread.slot)
         self._started -= 1
 
-    def can_replace(self, thread: HandlerThread, queue: "QueueThreads") -> bool:
+    def can_replace(self, thread: HandlerThread, queue: QueueThreads) -> bool:
         """Returns whether the queue's events may continue on another thread than this one of the pool."""
         if thread is self.main:
             return self._limit != 1 and not queue.is_exclusive
         return True
 
-    def replace(self, thread: HandlerThread, queue: "QueueThreads") -> None:
+    def replace(self, thread: HandlerThread, queue: QueueThreads) -> None:
         """Has the queue continue on another thread. The calling ``thread`` ends, unless it is the main one."""
         with self.lock:
             if thread is self.main:
@@ -155,14 +155,14 @@ class ThreadPool:
             if successor is not None:
                 queue.begin(successor)
 
-    def _acquire_main(self, queue: "QueueThreads") -> HandlerThread | None:
+    def _acquire_main(self, queue: QueueThreads) -> HandlerThread | None:
         if self._main_is_idle:
             self._main_is_idle = False
             return self.main
         self._pending_for_main.append(queue)
         return None
 
-    def release(self, thread: HandlerThread, queue: "QueueThreads") -> None:
+    def release(self, thread: HandlerThread, queue: QueueThreads) -> None:
         if thread is self.main:
             self._main_is_idle = not self._pending_for_main
             if self._pending_for_main:

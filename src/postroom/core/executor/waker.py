@@ -47,7 +47,7 @@ _FINALIZING: Final = ("__del__", "__repr__")
 _WAITING_MODULES: Final = ("subprocess", "multiprocessing.popen_fork")
 
 
-def start_waker(thread: int, native_id: int, since: float, statements: StatementScope) -> "Waker | None":
+def start_waker(thread: int, native_id: int, since: float, statements: StatementScope) -> Waker | None:
     """Starts to watch a handler in which an exception is about to be raised. Returns None on a system that does not
     show what a thread waits for.
 
@@ -81,12 +81,8 @@ class Waker:
         self._spared: set[int] = set()
         """The children that end only if the handler waits for them."""
         self._ending: set[Process] = set()
-        self._begun = threads.gate()
         with suppress(RuntimeError):  # If no thread can start, a blocked handler is killed at its hard limit.
             threads.start(self._watch, "postroom-waker")
-            if thread == threading.get_ident():
-                # In Python 3.11, a thread has the id of its creator until it runs, and would get the exception.
-                self._begun.wait(MAX_DELAY)
 
     @property
     def has_misled_handler(self) -> bool:
@@ -132,7 +128,6 @@ class Waker:
         process_tree.terminate(processes, CHILD_GRACE)
 
     def _watch(self) -> None:
-        self._begun.open()
         while not self._is_over:
             threads.sleep(CHECK_INTERVAL)
             if self._is_pending and not self._is_over:

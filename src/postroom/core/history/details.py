@@ -85,7 +85,7 @@ class DetailRule(Struct, frozen=True, omit_defaults=True):
             return bytes(_RAW_MASK) if _is_unmasked(body) else body
         try:
             fields = _split_fields(body)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return bytes(_RAW_MASK)
         masks = {name: _RAW_MASK for name in self.secret_fields if _is_unmasked(bytes(fields.get(name, b"null")))}
         return msgspec.json.encode(fields | masks) if masks else body

@@ -69,7 +69,7 @@ class HistoryStore:
         self.skips_late_writes = False
         self._unrecorded = (0.0, 0.0)  # the end of that gap, and until when that need not be looked up again
 
-    def during(self, since: float, until: float) -> "HistoryStore":
+    def during(self, since: float, until: float) -> HistoryStore:
         """Returns a store that finds the attempts and gaps of this period without reading all newer ones. Tables do
         that anyway. A stream is read only up to shortly after ``until``, and then ``skips_late_writes`` is true."""
         if self.keeps_details or self.options.url == HISTORY_OFF:

@@ -161,7 +161,7 @@ class HistoryWriter:
             self._gaps.record_loss(since, now, repr(error))
         groups = self._group(segments)
         own_gaps = self._gaps.advance(now, len(groups), state)
-        self._unwritten.extend(map(_PendingWrite, groups, own_gaps))
+        self._unwritten.extend(map(_PendingWrite, groups, own_gaps, strict=False))
         excess = sum(_WRITE_BYTES + write.size for write in self._unwritten) - MAX_UNWRITTEN
         while excess > 0:
             dropped = self._unwritten.popleft()

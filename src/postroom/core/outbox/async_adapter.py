@@ -7,17 +7,15 @@ from concurrent.futures import CancelledError, Future
 from contextlib import closing
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from postroom.base.databases.connections import Execute
 from postroom.base.databases.threads import transaction_threads
 
-T = TypeVar("T")
-
 _Request = tuple[str, Sequence[Any], "Future[int]"]
 
 
-async def lend(execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Callable[[Execute], T]) -> T:
+async def lend[T](execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Callable[[Execute], T]) -> T:
     """Calls ``act`` on another thread with a blocking form of ``execute``, and returns its result.
 
     The calling task runs each statement. So if it is cancelled, the driver sees that as for any other statement, and
@@ -32,7 +30,7 @@ async def lend(execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Cal
         return call.result()
 
 
-def lend_from_greenlet(execute: Execute, wait: Callable[[Awaitable[Any]], Any], act: Callable[[Execute], T]) -> T:
+def lend_from_greenlet[T](execute: Execute, wait: Callable[[Awaitable[Any]], Any], act: Callable[[Execute], T]) -> T:
     """Calls ``act`` on another thread and runs its statements here with ``execute``, like ``lend``. It is for
     blocking code that SQLAlchemy runs on an event loop, where ``wait`` blocks on an awaitable."""
     with closing(call := _DelegatedCall(act)):
@@ -45,7 +43,7 @@ def lend_from_greenlet(execute: Execute, wait: Callable[[Awaitable[Any]], Any], 
         return call.result()
 
 
-class _DelegatedCall(Generic[T]):
+class _DelegatedCall[T]:
     """The call of ``act`` on another thread, which asks the event loop to run its statements."""
 
     def __init__(self, act: Callable[[Execute], T]) -> None:

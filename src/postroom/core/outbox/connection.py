@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from postroom.base.databases.connections import ConnectionTarget, Execute, is_in_transaction, row_count
@@ -27,8 +27,6 @@ from postroom.errors import OutboxError, PostroomError
 
 from .after_commit import wake_after_commit
 from .rows import Transaction, insert
-
-T = TypeVar("T")
 
 _AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
@@ -68,7 +66,7 @@ def _open_in_sqlalchemy(transaction: Transaction) -> Any:
     return transaction.connection.get_transaction()
 
 
-def join_transaction(connection: Any, act: Callable[[Transaction], T]) -> T:
+def join_transaction[T](connection: Any, act: Callable[[Transaction], T]) -> T:
     """Calls ``act`` with the transaction of a DB-API connection, or of SQLAlchemy's Connection or Session.
     ``connection`` may also be the transaction that ``ajoin`` has passed on.
 
@@ -94,7 +92,7 @@ def join_transaction(connection: Any, act: Callable[[Transaction], T]) -> T:
         return _prepare_and_call(act, transaction)
 
 
-async def ajoin(connection: Any, act: Callable[[Transaction], T]) -> T:
+async def ajoin[T](connection: Any, act: Callable[[Transaction], T]) -> T:
     """Calls ``act`` like ``join_transaction``, but on another thread, and also takes async connections. The
     statements run in the calling task."""
     if is_instance(connection, "asyncpg", "Connection"):
@@ -125,19 +123,19 @@ def is_async(connection: Any) -> bool:
     )
 
 
-async def _lend(transaction: Transaction, execute: _AsyncExecute, act: Callable[[Transaction], T]) -> T:
+async def _lend[T](transaction: Transaction, execute: _AsyncExecute, act: Callable[[Transaction], T]) -> T:
     from .async_adapter import lend  # it imports asyncio
 
     with _writing(transaction):
         return await lend(execute, partial(_call_with_execute, act, transaction))
 
 
-def _call_with_execute(act: Callable[[Transaction], T], transaction: Transaction, execute: Execute) -> T:
+def _call_with_execute[T](act: Callable[[Transaction], T], transaction: Transaction, execute: Execute) -> T:
     transaction.execute = execute
     return _prepare_and_call(act, transaction)
 
 
-def _prepare_and_call(act: Callable[[Transaction], T], transaction: Transaction) -> T:
+def _prepare_and_call[T](act: Callable[[Transaction], T], transaction: Transaction) -> T:
     transaction.broker = current().transactions
     if (database := current().database) is not None:
         database.prepare(transaction)

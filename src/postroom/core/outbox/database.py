@@ -433,9 +433,9 @@ def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:
     if dialect.vendor == "sqlite":
         # A pool for a database in memory has only one connection. With autocommit=False there always is a
         # transaction.
-        if connection.in_transaction and getattr(connection, "autocommit", None) is not False:
+        if connection.in_transaction and connection.autocommit is not False:
             raise OutboxError("it is in a transaction of the application's, which this would commit")
-        # From Python 3.12 on autocommit may count in place of isolation_level.
+        # autocommit may count in place of isolation_level.
         return override_attributes(connection, {"isolation_level": None, "autocommit": True})
     if callable(connection.autocommit):  # MySQLdb's and PyMySQL's
         was_autocommit = connection.get_autocommit()
@@ -487,7 +487,7 @@ def _lock_byte(file: int, offset: int, wait: bool) -> bool:
     while True:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB), 1, offset)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         except OSError as error:
             # Linux detects deadlocks by process. So it reports a false one if threads of two processes wait for the

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from postroom.base.system.files import is_absent
 from postroom.brokers.sqlite import sidecar_files
 from postroom.errors import OutboxError
 
@@ -47,7 +48,7 @@ class HeartbeatFiles:
     def count(self) -> int:
         """Returns how many relays have a recent heartbeat."""
         with self._translating_errors():
-            return sum(map(self._is_recent, self._folder.iterdir())) if self._folder.is_dir() else 0
+            return 0 if is_absent(self._folder) else sum(map(self._is_recent, self._folder.iterdir()))
 
     def _file(self, relay: str) -> Path:
         # Not every file system allows the characters of a relay's name.

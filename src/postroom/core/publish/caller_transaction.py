@@ -6,16 +6,13 @@ def`` starts only there, so the async publishing functions are plain functions t
 
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar
+from inspect import markcoroutinefunction
+from typing import Any
 
-from postroom.base.system.annotations import mark_coroutine_function
 from postroom.core.runtime.runtime import current
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def joins_at_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def joins_at_call[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorates an async function so that it joins the transaction in which it is called, whichever task awaits it. A
     call with ``outbox=False`` or a ``connection`` is left as it is."""
 
@@ -23,10 +20,10 @@ def joins_at_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, 
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
         return in_callers_transaction(partial(function, *args, **kwargs), kwargs, function.__name__)
 
-    return mark_coroutine_function(call)
+    return markcoroutinefunction(call)
 
 
-def in_callers_transaction(
+def in_callers_transaction[T](
     start: Callable[[], Coroutine[Any, Any, T]], options: Mapping[str, Any], name: str
 ) -> Coroutine[Any, Any, T]:
     """Returns a coroutine that awaits ``start()`` in the caller's transaction, unless ``options`` has

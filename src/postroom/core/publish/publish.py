@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from postroom.base.system.threads import is_service_thread, refuse_on_a_loop, start
 from postroom.base.wire.headers import NOT_BEFORE
@@ -24,11 +24,8 @@ from postroom.errors import PostroomError, PublishUnknown, Unsupported
 from .caller_transaction import joins_at_call
 from .messages import PublishOptions, content_of_json, delay_in_seconds, message_of, messages_of
 
-P = TypeVar("P")
-T = TypeVar("T")
 
-
-def queue_json_publish(
+def queue_json_publish[P](
     queue: Queue[P] | str,
     payload: P,
     processor: Callable[[Any], object] | None = None,
@@ -96,7 +93,7 @@ def queue_json_publish(
 
 
 @joins_at_call
-async def aqueue_json_publish(
+async def aqueue_json_publish[P](
     queue: Queue[P] | str,
     payload: P,
     *,
@@ -134,7 +131,7 @@ async def aqueue_json_publish(
     return message.id
 
 
-def queue_json_publish_many(
+def queue_json_publish_many[P](
     queue: Queue[P] | str,
     payloads: Iterable[P],
     *,
@@ -182,7 +179,7 @@ def queue_json_publish_many(
 
 
 @joins_at_call
-async def aqueue_json_publish_many(
+async def aqueue_json_publish_many[P](
     queue: Queue[P] | str,
     payloads: Iterable[P],
     *,
@@ -297,7 +294,7 @@ async def asend_messages(
     await current().workers.after_enqueue_async()
 
 
-async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
+async def in_thread[T](act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
     """Calls the blocking ``act`` on another thread, and returns its result. ``act`` receives what it must pass on as
     ``connection``. It joins that connection's transaction, or else the calling task's unless ``outbox`` is false."""
     if connection is not None:

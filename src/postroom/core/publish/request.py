@@ -3,7 +3,7 @@
 import time
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.threads import ServiceThread, gate, is_service_thread, refuse_on_a_loop
@@ -21,12 +21,11 @@ from .publish import surrounded
 if TYPE_CHECKING:
     from concurrent.futures import Future  # only requests need it
 
-P = TypeVar("P")
 
 MAX_REQUEST_TIMEOUT = 86400.0
 
 
-def queue_json_request(
+def queue_json_request[P](
     queue: Queue[P] | str,
     payload: P,
     *,
@@ -79,7 +78,7 @@ def queue_json_request(
     return decode_reply(name, outcome[0])
 
 
-async def aqueue_json_request(
+async def aqueue_json_request[P](
     queue: Queue[P] | str,
     payload: P,
     *,
@@ -113,7 +112,7 @@ async def aqueue_json_request(
     return decode_reply(name, outcome)
 
 
-def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+def _publish(queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
     """Publishes a request, and has the broker complete the future ``reply``. It joins no transaction, because the
     reply could not be awaited before the commit."""
     if is_service_thread():
@@ -122,12 +121,12 @@ def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]
     surrounded(queue, [message], lambda: broker.request(queue, message, min(timeout, publish_timeout), reply))
 
 
-def _cancel(replies: "list[Future[Reply]]") -> None:
+def _cancel(replies: list[Future[Reply]]) -> None:
     for reply in replies:
         reply.cancel()
 
 
-_abandoned: "ServiceThread[Future[Reply]]" = ServiceThread("postroom-given-up", _cancel, lambda: None)
+_abandoned: ServiceThread[Future[Reply]] = ServiceThread("postroom-given-up", _cancel, lambda: None)
 
 
 def _request(

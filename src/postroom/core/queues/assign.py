@@ -31,8 +31,6 @@ from .options import HandlerKind, HandlerOptions, handler_options
 from .queue import Queue, Route
 from .specification import Specification
 
-W = TypeVar("W", bound=Callable[..., Any])
-
 
 class CallDefinition(Protocol):
     """What the core needs of the definition of a job or a flow, whose payloads are the arguments of calls."""
@@ -74,7 +72,7 @@ class Assignment(Struct, frozen=True):
     schedule: ScheduleTimes | None = None
     extensions: tuple[str, ...] = ()
     companions: tuple[str, ...] = ()
-    jobs: "Mapping[str, Assignment]" = {}
+    jobs: Mapping[str, Assignment] = {}
     calls: CallDefinition | None = None
     role: QueueRole = QueueRole.JOB
     declared_by: DeclaredBy = DeclaredBy.ASSIGN_QUEUE
@@ -88,7 +86,7 @@ class Assignment(Struct, frozen=True):
         """Returns an event's payload. Raises BadBody and NeedsNewerCode."""
         return self.route.decode(event) if self.calls is None else self.calls.decode(event)
 
-    def for_event(self, headers: Headers) -> "Assignment":
+    def for_event(self, headers: Headers) -> Assignment:
         """Returns the assignment of the event's job if the queue is shared and knows it, and otherwise this one."""
         return self.jobs.get(h.name_of(headers), self) if self.jobs else self
 
@@ -125,7 +123,7 @@ class HandlerDecorator(HandlerOptions, frozen=True, kw_only=True):
     keep_results: Duration | None = None  # type: ignore[assignment]
     burst: tuple[Duration, Duration] = HandlerOptions().burst  # type: ignore[assignment]
     steady: tuple[Duration, Duration] = HandlerOptions().steady  # type: ignore[assignment]
-    every: "str | float | timedelta | ScheduleTimes | None" = None
+    every: str | float | timedelta | ScheduleTimes | None = None
     missed: Missed = "latest"
     retry_rules: Mapping[type[Exception], RetryRule] | None = None
 
@@ -200,7 +198,7 @@ class AssignHandler(HandlerDecorator, frozen=True):
     def __post_init__(self) -> None:
         self.check_queue(self.queue)
 
-    def __call__(self, target: W) -> W:
+    def __call__[W: Callable[..., Any]](self, target: W) -> W:
         if not isinstance(self.queue, Queue | str):
             return target
         name = self.queue.name if isinstance(self.queue, Queue) else self.queue
@@ -239,7 +237,7 @@ def _option_place(target: Any, declared_by: DeclaredBy) -> OptionPlace | None:
     return getattr(target, "_postroom_option_place", OptionPlace.ASSIGN_QUEUE)
 
 
-def _with_class_attributes(declare: W) -> W:
+def _with_class_attributes[W: Callable[..., Any]](declare: W) -> W:
     """Wraps ``AssignHandler``, so that a handler class's attributes supply the options that the caller has left
     out."""
 
@@ -330,7 +328,7 @@ def accepts_ticks(payload: Any) -> bool:
     return payload in (Any, Tick) or has_only_defaults
 
 
-def _schedule(queue: Queue[Any], every: "str | float | timedelta | ScheduleTimes", missed: Missed) -> ScheduleTimes:
+def _schedule(queue: Queue[Any], every: str | float | timedelta | ScheduleTimes, missed: Missed) -> ScheduleTimes:
     try:
         schedule = parse_schedule(every, missed)
     except DeclarationError as error:

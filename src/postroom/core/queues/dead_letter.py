@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import structs
 
@@ -55,10 +55,8 @@ class DeadLetter(Letter, frozen=True):
 
 OnBuried = Callable[[DeadLetter], Awaitable[None] | None]
 
-F = TypeVar("F", bound=OnBuried)
 
-
-def on_buried(function: F) -> F:
+def on_buried[F: OnBuried](function: F) -> F:
     """Registers a function that is called when a worker makes a job of any queue a dead letter. Declare it where
     the jobs are declared.
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
 from types import FrameType, FunctionType, ModuleType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec import Struct
 
@@ -38,7 +38,7 @@ class SourceLine(Struct, frozen=True, eq=False):
     def __str__(self) -> str:
         return f"{self.file}:{self.line}"
 
-    def conflicts_with(self, later: "SourceLine") -> bool:
+    def conflicts_with(self, later: SourceLine) -> bool:
         """Returns whether a ``later`` declaration of the same name conflicts with the one at this line. It does not
         if this line's import has failed, or if the same line runs again because its module is imported a second
         time."""
@@ -103,13 +103,11 @@ def _line_of(frame: FrameType) -> SourceLine:
     return SourceLine(frame.f_code.co_filename, frame.f_lineno, module if imported else None)
 
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 _options: dict[str, frozenset[str]] = {}
 """The options of each declaring function, such as ``Queue`` and ``assign_queue``, by its name."""
 
 
-def declares(what: Api) -> Callable[[F], F]:
+def declares[F: Callable[..., Any]](what: Api) -> Callable[[F], F]:
     """Returns a decorator for the declaring function of the API ``what``. If that function is given an
     option of another declaring function or another task queue, the DeclarationError says what to write instead."""
 

@@ -35,7 +35,7 @@ class DeletedEvents:
     """Collects the events that a broker deletes, with ``add`` as its ``on_deleted``. It reports them when its block
     is left, so that the deletion is not held up. For an erasure, the history gets nothing of their payloads."""
 
-    def __init__(self, broker: "Broker", queue: str, reason: str = CANCELLED, *, is_erasure: bool = False) -> None:
+    def __init__(self, broker: Broker, queue: str, reason: str = CANCELLED, *, is_erasure: bool = False) -> None:
         self.events: dict[str, Message] = {}
         self._broker = broker
         self._queue = queue
@@ -53,7 +53,7 @@ class DeletedEvents:
     def _has_room(self) -> bool:
         return len(self.events) < MAX_REPORTED and self._bytes < MAX_REPORTED_BYTES
 
-    def __enter__(self) -> "DeletedEvents":
+    def __enter__(self) -> DeletedEvents:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -69,7 +69,7 @@ class DeletedEvents:
 
 
 def cancel_now(
-    broker: "Broker",
+    broker: Broker,
     queue: str,
     event_id: str,
     running: bool,
@@ -86,7 +86,7 @@ def cancel_now(
     return outcome
 
 
-def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool) -> None:
+def report_if_deleted(broker: Broker, queue: str, event_id: str, running: bool) -> None:
     """Reports an event whose cancellation a transaction has written into the broker, after that transaction has
     ended. It may have been rolled back, or the event may have started before the commit."""
     from postroom.brokers.questions import ANSWER_TIMEOUT  # it is loaded with the broker
@@ -109,7 +109,7 @@ def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool
 
 
 def report_cancelled(
-    broker: "Broker",
+    broker: Broker,
     queue: str,
     events: Sequence[Message],
     cause: Cause,
@@ -148,7 +148,7 @@ def _unread(event_id: str) -> Message:
     return Message(event_id, b"", {}, 0.0)
 
 
-def _record(broker: "Broker", queue: str, events: Sequence[Message], reason: str, *, is_erasure: bool) -> None:
+def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str, *, is_erasure: bool) -> None:
     import socket  # a process that only publishes does not need these
 
     from postroom.core.history.attempt import RecordedAttempt, storable

@@ -93,7 +93,7 @@ def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
         parsed: Any = ast.parse(call, mode="eval").body
         keywords = {node.arg: ast.literal_eval(node.value) for node in parsed.keywords}
         return [ast.literal_eval(node) for node in parsed.args], keywords
-    except (SyntaxError, ValueError, AttributeError):
+    except SyntaxError, ValueError, AttributeError:
         raise DeclarationError(f"{call} is not a call with literal arguments, such as create_app('live')") from None
 
 

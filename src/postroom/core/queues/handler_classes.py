@@ -2,9 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
-
-P = TypeVar("P")
+from typing import TYPE_CHECKING, Any
 
 
 def _worker_num(threaded: bool = False, disable_timeout: bool = False, worker_num: int | None = None) -> int | None:
@@ -13,7 +11,7 @@ def _worker_num(threaded: bool = False, disable_timeout: bool = False, worker_nu
     return worker_num
 
 
-class _HandlerClass(ABC, Generic[P]):
+class _HandlerClass[P]:
     """The base of handler classes. Each executor creates one instance.
 
     If ``consume`` or ``consume_batch`` is async, ``start`` and ``stop`` may be too, and all run on the event loop."""
@@ -39,7 +37,7 @@ class _HandlerClass(ABC, Generic[P]):
         return None
 
 
-class Worker(_HandlerClass[P]):
+class Worker[P](_HandlerClass[P], ABC):
     """Runs one job at a time. Subclass ``Worker[Invite]``, where ``Invite`` is the payload's type, and write
     ``consume``.
 
@@ -62,7 +60,7 @@ class Worker(_HandlerClass[P]):
         """
 
 
-class BatchWorker(_HandlerClass[P]):
+class BatchWorker[P](_HandlerClass[P], ABC):
     """Runs many jobs at once. It has the ``start``, ``stop`` and ``queue_name`` of a ``Worker``."""
 
     @abstractmethod

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from postroom.base.system.annotations import signature
 from postroom.base.system.durations import Duration, in_seconds
@@ -24,12 +24,11 @@ from .generators import is_a, managers_of, name_of
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-T = TypeVar("T")
 
 START_TIMEOUT = 60.0
 
 
-class Lifespan(Generic[T]):
+class Lifespan[T]:
     """A declared lifespan. Handlers read what it has yielded from ``state``."""
 
     def __init__(self, name: str, create: Callable[[], Any], is_async: bool, timeout: float) -> None:
@@ -54,7 +53,7 @@ class Lifespan(Generic[T]):
         return bool(self._runs)
 
     @property
-    def loop(self) -> "AbstractEventLoop | None":
+    def loop(self) -> AbstractEventLoop | None:
         """The event loop on which the lifespan is running, if any."""
         return next((loop for _, loop in reversed(list(self._runs.values()))), None)
 
@@ -87,13 +86,15 @@ class Lifespan(Generic[T]):
 
 
 @overload
-def lifespan(source: Callable[[], AbstractAsyncContextManager[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
+def lifespan[T](
+    source: Callable[[], AbstractAsyncContextManager[T]], /, *, timeout: Duration = ...
+) -> Lifespan[T]: ...
 @overload
-def lifespan(source: Callable[[], AbstractContextManager[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
+def lifespan[T](source: Callable[[], AbstractContextManager[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
 @overload
-def lifespan(source: Callable[[], AsyncIterator[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
+def lifespan[T](source: Callable[[], AsyncIterator[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
 @overload
-def lifespan(source: Callable[[], Iterator[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
+def lifespan[T](source: Callable[[], Iterator[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
 @overload
 def lifespan(
     source: Callable[[Any, Any, Any], Awaitable[None]], /, *, timeout: Duration = ...
@@ -143,6 +144,6 @@ def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT
 def _takes(function: Any, arguments: int) -> bool:
     try:
         signature(function).bind(*[None] * arguments)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message
@@ -28,10 +28,8 @@ AroundConsume = Callable[[str, tuple[Event, ...]], Iterator[None]]
 AsyncAroundConsume = Callable[[str, tuple[Event, ...]], AsyncIterator[None]]
 AroundPublish = Callable[[str, list[Message]], Iterator[None]]
 
-F = TypeVar("F", bound=AroundConsume | AsyncAroundConsume)
 
-
-def around_consume(function: F) -> F:
+def around_consume[F: AroundConsume | AsyncAroundConsume](function: F) -> F:
     """Registers middleware that runs around each attempt of a job in this process, or once around a batch.
 
     What the job raises, including signals such as ``Retry``, is raised at the ``yield``. The middleware that is

@@ -1,7 +1,7 @@
 """Reads the key of ``order_by``, ``unique_by``, ``limit_by`` or ``fair_by`` from a payload."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from postroom.base.system.annotations import field_hints
 from postroom.base.wire import encryption
@@ -13,9 +13,7 @@ from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
 from .key_fields import annotation_of, can_be_key, field_value, key_field, typed_items
 
-P = TypeVar("P")
-
-KeyOption: TypeAlias = str | tuple[str, ...] | Callable[[P], object]
+type KeyOption[P] = str | tuple[str, ...] | Callable[[P], object]
 """The name of a field, a tuple of such names, or a function of the payload."""
 
 _MISSING: Final = object()
@@ -97,7 +95,7 @@ class PayloadKey:
         if isinstance(value, dict):
             try:
                 payload = codec.decode(codec.encode(self._queue, value))
-            except (WrongPayload, BadBody):
+            except WrongPayload, BadBody:
                 raise NoKey("is a dict, but not one with the arguments of a call") from None
             return self.key(payload, has_secrets=codec.has_secrets)
         if codec.has_secrets:  # Only a call of the function shows whether its result depends on a secret.

@@ -9,16 +9,15 @@ import inspect
 import re
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
+from inspect import markcoroutinefunction
 from typing import (
     TYPE_CHECKING,
     Any,
     ClassVar,
     Final,
-    Generic,
     NoReturn,
     Protocol,
     TypedDict,
-    TypeVar,
     Unpack,
     is_typeddict,
     overload,
@@ -27,7 +26,7 @@ from typing import (
 from postroom.base.policy.controls import parse_rate
 from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttle, Uniqueness
 from postroom.base.policy.retry_plan import UNLIMITED_ATTEMPTS, RetryPlan
-from postroom.base.system.annotations import mark_coroutine_function, signature
+from postroom.base.system.annotations import signature
 from postroom.base.wire import headers as h
 from postroom.base.wire.call_details import details_header, types_of
 from postroom.base.wire.codec import BadBody, Codec, parse, to_json
@@ -40,17 +39,13 @@ from .option_table import DEFAULTS, Api, option_names
 from .payload_key import KeyOption, PayloadKey, check_field
 from .specification import Specification
 
-P = TypeVar("P")
-F = TypeVar("F", bound=Callable[..., Any])
-
-
 DEBOUNCE_MAX_FACTOR: Final = 10
 
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
 
 
-class QueueOptions(TypedDict, Generic[P], total=False):
+class QueueOptions[P](TypedDict, total=False):
     """The options of ``Queue``, for type checkers."""
 
     max_attempts: int
@@ -92,17 +87,17 @@ class LimitOptions(TypedDict, total=False):
 class LimitSender(Protocol):
     """Publishes the changes of ``set_limits``. Publishing is a higher layer, so ``postroom/__init__.py`` sets it."""
 
-    def send(self, route: "Route[Any]", options: LimitOptions) -> None: ...
-    def asend(self, route: "Route[Any]", options: LimitOptions) -> Coroutine[Any, Any, None]: ...
+    def send(self, route: Route[Any], options: LimitOptions) -> None: ...
+    def asend(self, route: Route[Any], options: LimitOptions) -> Coroutine[Any, Any, None]: ...
 
 
-class Route(Generic[P]):
+class Route[P]:
     """The way of one kind of payload into a ``queue`` and out of it: its type, its version, its retries and its
     unique key. A ``Queue`` is the route of its own payloads. Each ``job`` on a shared queue has another."""
 
     limit_sender: ClassVar[LimitSender]
 
-    def __init__(self, queue: "Queue[Any]", job: str, specification: Specification) -> None:
+    def __init__(self, queue: Queue[Any], job: str, specification: Specification) -> None:
         self.queue = queue
         self.name: str = queue.name
         """The name of the queue."""
@@ -123,7 +118,7 @@ class Route(Generic[P]):
         """The seconds after its due time at which an event expires by default, or 0 for never."""
 
     @staticmethod
-    def of_job(queue: "Queue[Any]", job: str, payload: Any, specification: Specification) -> "Route[Any]":
+    def of_job(queue: Queue[Any], job: str, payload: Any, specification: Specification) -> Route[Any]:
         """Returns the route of a job on a shared queue. Raises DeclarationError."""
         if not _NAME.fullmatch(job):
             raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
@@ -198,7 +193,7 @@ class Route(Generic[P]):
         """
         self.limit_sender.send(self, options)
 
-    @mark_coroutine_function
+    @markcoroutinefunction
     def aset_limits(self, **options: Unpack[LimitOptions]) -> Coroutine[Any, Any, None]:
         """Works like ``set_limits``, from async code."""
         return self.limit_sender.asend(self, options)
@@ -275,7 +270,7 @@ class Route(Generic[P]):
         self.uniqueness = Uniqueness(keep, debounce, debounce_max or DEBOUNCE_MAX_FACTOR * debounce)
 
 
-def _show_options(constructor: F) -> F:
+def _show_options[F: Callable[..., Any]](constructor: F) -> F:
     """Lets ``help`` and ``inspect.signature`` show each option of ``Queue`` in the place of ``**options``."""
     declared = signature(constructor)
     *parameters, _ = declared.parameters.values()
@@ -287,7 +282,7 @@ def _show_options(constructor: F) -> F:
     return constructor
 
 
-class Queue(Route[P]):
+class Queue[P](Route[P]):
     """A queue for payloads of one type. Creating it registers it, and opens no connection.
 
     These options work like those of ``job``: ``max_attempts``, ``backoff``, ``retry_for``, ``max_crashes``,
@@ -317,7 +312,7 @@ class Queue(Route[P]):
     @overload
     def __init__(self, name: str, payload: type[P], **options: Unpack[QueueOptions[P]]) -> None: ...
     @overload
-    def __init__(self: "Queue[Any]", name: str, payload: Any = ..., **options: Unpack[QueueOptions[Any]]) -> None: ...
+    def __init__(self: Queue[Any], name: str, payload: Any = ..., **options: Unpack[QueueOptions[Any]]) -> None: ...
     @declares(Api.QUEUE)
     @_show_options
     def __init__(self, name: str, payload: Any = Any, **options: Any) -> None:

@@ -20,7 +20,7 @@ class Specification(Struct, frozen=True):
     _values: Mapping[str, Any] = {}
 
     @classmethod
-    def parse(cls, api: Api, subject: str, options: Mapping[str, Any]) -> "Specification":
+    def parse(cls, api: Api, subject: str, options: Mapping[str, Any]) -> Specification:
         """Parses what an API was given. Each name must be in the table. ``subject`` begins the messages, as in
         ``queue 'mails'``. Raises DeclarationError."""
         values = {}
@@ -42,7 +42,7 @@ class Specification(Struct, frozen=True):
     def __getitem__(self, name: str) -> Any:
         return self._values.get(name, DEFAULTS[name])
 
-    def with_defaults(self, defaults: Mapping[str, Any]) -> "Specification":
+    def with_defaults(self, defaults: Mapping[str, Any]) -> Specification:
         """Returns a copy with those ``defaults`` that it does not give. If it gives ``retry_for``, it does not take
         their ``max_attempts``."""
         inherited = dict(defaults)
@@ -54,6 +54,6 @@ class Specification(Struct, frozen=True):
         """Returns the given options of one scope."""
         return {name: value for name, value in self._values.items() if OPTIONS[name].scope is scope}
 
-    def replace(self, **values: Any) -> "Specification":
+    def replace(self, **values: Any) -> Specification:
         """Returns a copy with these values, which must be valid."""
         return Specification({**self._values, **values})

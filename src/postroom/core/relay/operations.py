@@ -28,13 +28,13 @@ class QueueOperation(ABC):
     queue: str
 
     @staticmethod
-    def publication(queue: str, messages: Sequence[Message], delay: float) -> "QueueOperation":
+    def publication(queue: str, messages: Sequence[Message], delay: float) -> QueueOperation:
         """Returns the operation that publishes these messages in order."""
         refuse_windows()  # in a transaction, no broker would refuse it, and no relay would ever publish it
         return _PublishOperation(queue, messages, delay)
 
     @staticmethod
-    def cancellation(queue: str, event_id: str, running: bool) -> "QueueOperation":
+    def cancellation(queue: str, event_id: str, running: bool) -> QueueOperation:
         """Returns the operation that cancels an event as ``cancel_now`` does."""
         refuse_windows()
         return _CancelOperation(queue, event_id, running=running)

@@ -38,7 +38,7 @@ class StrayCalls:
         self._next_look = 0.0
         self._warnings: set[str] = set()
 
-    def forward(self) -> Generator[None, None, None]:
+    def forward(self) -> Generator[None]:
         """Forwards the calls that are due, one batch in each step. Raises BrokerError and PublishError."""
         shared_queues = _shared_queues_by_job()
         if not shared_queues or time.monotonic() < self._next_look:
@@ -49,7 +49,7 @@ class StrayCalls:
             for job in unserved_queues(broker, set(shared_queues)):
                 yield from self._forward_job(broker, job, shared_queues[job])
 
-    def _forward_job(self, broker: Broker, job: str, queues: list[str]) -> Generator[None, None, None]:
+    def _forward_job(self, broker: Broker, job: str, queues: list[str]) -> Generator[None]:
         while first := broker.peek(job, 1):
             if len(queues) > 1 or not _is_sent_by_name(first[0]):
                 self._warn_once(

@@ -154,7 +154,7 @@ class Configuration:
         try:
             parent.tell_children(self._as_parent())
             self._tell_children_of_test()
-        except (SettingsError, OSError, UnicodeError):  # the first use of the broker reports it
+        except SettingsError, OSError, UnicodeError:  # the first use of the broker reports it
             parent.tell_children(None)
 
     def check_broker(self) -> None:
@@ -300,7 +300,7 @@ class Configuration:
             return 5.0
         try:
             seconds = float(in_seconds(value))  # type: ignore[arg-type]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             seconds = -1.0
         if not 0 < seconds <= 3600:
             raise SettingsError(f"publish_timeout from {source} is {value!r}: give seconds, above 0 and up to 3600")

@@ -6,7 +6,7 @@ The integrations with Django and SQLAlchemy implement it. In other programs ``Ru
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
 if TYPE_CHECKING:  # ``import postroom`` does without it
     from postroom.base.databases.connections import ConnectionPool
-
-T = TypeVar("T")
 
 
 class UncommittedPublish:
@@ -65,10 +63,10 @@ class InboxStore(Protocol):
 class AsyncBridge(Protocol):
     """Lets an inbox and a table of results, which have blocking methods, work on the running event loop."""
 
-    def run(self, act: Callable[[], T], /) -> Awaitable[T]:
+    def run[T](self, act: Callable[[], T], /) -> Awaitable[T]:
         """Calls ``act`` in the current task. The loop goes on whenever ``act`` waits for the database."""
 
-    def wait(self, awaitable: Awaitable[T], /) -> T:
+    def wait[T](self, awaitable: Awaitable[T], /) -> T:
         """Awaits something from within ``act``."""
 
 
@@ -100,20 +98,20 @@ class ApplicationDatabase(Protocol):
     def bind_in(self, session: Any) -> Any:
         """Returns the engine or connection by which a session of SQLAlchemy reaches this database, or None."""
 
-    def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
+    def for_thread[T](self, act: Callable[[], T]) -> Callable[[], T]:
         """Returns a function that calls ``act`` on any thread as part of the calling task's transaction."""
 
-    def call_in_transaction(self, act: Callable[[], T]) -> Awaitable[T]:
+    def call_in_transaction[T](self, act: Callable[[], T]) -> Awaitable[T]:
         """Calls a blocking function on another thread, as part of the calling task's transaction."""
 
-    def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    def for_task[T](self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Returns a coroutine that awaits ``start()`` in any task as part of the caller's transaction."""
 
     def can_wait(self) -> bool:
         """Returns whether the caller is blocking code on an event loop that can wait with ``call_blocking`` without
         blocking the loop, such as a listener of an async session."""
 
-    def call_blocking(self, act: Callable[[], T]) -> T:
+    def call_blocking[T](self, act: Callable[[], T]) -> T:
         """Calls a blocking function: on another thread where ``can_wait`` is true, and otherwise directly."""
 
     def around_step(self) -> AbstractContextManager[object]:
@@ -123,7 +121,7 @@ class ApplicationDatabase(Protocol):
     def around_async_step(self) -> AbstractAsyncContextManager[object]:
         """Returns an async context manager that does for a step of an async flow what ``around_step`` does."""
 
-    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
+    def call_in_thread[T](self, act: Callable[[], T]) -> Awaitable[T]:
         """Calls a blocking function from an async handler, on a thread where it may use the databases."""
 
     def open_transactions(self) -> int:
@@ -146,7 +144,7 @@ class ApplicationDatabase(Protocol):
         """Returns whether that database is SQLite with deferred transactions. One that has read then fails to write
         if another has written meanwhile."""
 
-    def connection_pools(self) -> "list[ConnectionPool]":
+    def connection_pools(self) -> list[ConnectionPool]:
         """Returns the pools whose size is known, without connecting."""
 
     # Recording an id once, and keeping results
@@ -158,7 +156,7 @@ class ApplicationDatabase(Protocol):
         """Returns the ``AsyncBridge`` with which async code uses the inbox and the results. Raises DeclarationError
         if ``what``, the name of an async handler or step, can have no transaction."""
 
-    def results(self, using: str | None) -> "ResultsTable":
+    def results(self, using: str | None) -> ResultsTable:
         """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""
 
 
@@ -171,7 +169,7 @@ class TestRelay(Protocol):
     def database(self, binding: Any) -> Any:
         """Returns the Connection or Engine of SQLAlchemy that the test uses instead of the bound one, or None."""
 
-    def on_loop(self, act: Callable[[], T]) -> T:
+    def on_loop[T](self, act: Callable[[], T]) -> T:
         """Calls a function where it can use the test's async connections. Raises PostroomError."""
 
     def commit(self) -> None:

@@ -51,7 +51,7 @@ class Ending(Struct, frozen=True):
     that of a cancelled event has only its id if the broker could not read it. ``steps`` is the report of a flow's
     attempt, which may still be amended."""
 
-    broker: "Broker"
+    broker: Broker
     queue: str
     message: Message
     cause: Cause

@@ -57,8 +57,8 @@ class CancelRequest(Struct, frozen=True):
     running: bool = False
     connection: Any = None
     job: str = ""
-    broker: "Broker | None" = None
-    erasure: "Erasure | None" = None
+    broker: Broker | None = None
+    erasure: Erasure | None = None
 
 
 class PlannedSchedule(Struct):
@@ -158,7 +158,7 @@ class Extension:
         """Returns whether a ``datetime`` without a time zone means the process's local time in this application."""
         return False
 
-    def on_connect(self, settings: Settings, broker: "Broker") -> None:
+    def on_connect(self, settings: Settings, broker: Broker) -> None:
         """Inspects the broker before this process first uses it. Raise SettingsError to refuse it."""
 
     def around_publish(self, queue: str, messages: list[Message]) -> AbstractContextManager[object]:
@@ -179,7 +179,7 @@ class Extension:
 
     # In a process that runs handlers
 
-    def on_startup(self, startup: "Startup", flags: "PoolFlags") -> None:
+    def on_startup(self, startup: Startup, flags: PoolFlags) -> None:
         """Prepares a process that has imported the application for a consumer, before its queues and their options
         are read. It may change ``startup``."""
 
@@ -198,7 +198,7 @@ class Extension:
         in its pool, from 0, which passes to its successor."""
         return nullcontext()
 
-    def on_consumer(self, moment: "ConsumerMoment") -> None:
+    def on_consumer(self, moment: ConsumerMoment) -> None:
         """Reacts to the consumer being ready, stopping or stopped. It is called once for each moment, in the main
         process if there is one, and otherwise in a process that runs no handlers."""
 
@@ -250,14 +250,14 @@ class Extension:
 
         await asyncio.to_thread(self.on_result, attempt, result)
 
-    def on_failure(self, queue: str, message: Message, error: BaseException, failed: "FailedAttempt") -> None:
+    def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
         """Reacts to an event that was not consumed, before the consumer decides whether it is retried. If it cannot,
         it may raise Retry, which then becomes the outcome."""
 
     def maintain(self, queue: str) -> None:
         """Does periodic work for a queue. Called about once a second, on a thread that runs no handler."""
 
-    def cleanups(self, broker: "Broker") -> Iterable[tuple[str, Chore]]:
+    def cleanups(self, broker: Broker) -> Iterable[tuple[str, Chore]]:
         """Returns the chores that delete this extension's expired data, each with a description for the log. One
         executor of each consumer runs them about once a minute, on a thread that runs no handler."""
         return ()
@@ -277,7 +277,7 @@ class Extension:
 
     # In commands
 
-    def diagnose(self, broker: "Broker | None") -> Iterable["Finding"]:
+    def diagnose(self, broker: Broker | None) -> Iterable[Finding]:
         """Returns what ``postroom doctor`` says about this feature. Django's system checks ask too, without a
         ``broker``, and report the warnings and problems."""
         return ()
@@ -287,7 +287,7 @@ class Extension:
         its first attempt."""
         return ()
 
-    def erase(self, erasure: "Erasure") -> None:
+    def erase(self, erasure: Erasure) -> None:
         """Counts or erases what this extension has stored with the value, or for a job that was found. Called for
         each ``Stage``, and for the last one after the queues were searched."""
 

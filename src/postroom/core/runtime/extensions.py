@@ -144,7 +144,7 @@ class Extensions:
             return True
         return any(extension.uses_local_times() for extension in self.installed)
 
-    def copy(self) -> "Extensions":
+    def copy(self) -> Extensions:
         """Returns an independent collection with the same installed extensions."""
         return Extensions(self._catalog, self.installed, self.integrations)
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.system.threads import gate
 from postroom.errors import PostroomError
@@ -13,15 +13,13 @@ from postroom.errors import PostroomError
 if TYPE_CHECKING:
     import asyncio
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 WAKE_INTERVAL: Final = 0.05
 """Seconds after which a waiting thread wakes up, because a time limit can interrupt it only then."""
 
-current_loop: ContextVar["HandlerLoop"] = ContextVar("postroom_loop")
+current_loop: ContextVar[HandlerLoop] = ContextVar("postroom_loop")
 """It is set wherever handlers, lifespans and functions of ``on_buried`` run."""
-awaiting: ContextVar["asyncio.AbstractEventLoop | None"] = ContextVar("postroom_awaiting", default=None)
+awaiting: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("postroom_awaiting", default=None)
 """The loop of the task that awaits ``adrain`` or a request. In a test, async handlers run there."""
 
 
@@ -41,7 +39,7 @@ class HandlerLoop:
     """The one event loop of all async handlers, middleware and lifespans in a process. It is ``running``, which
     another thread runs, or else a new one that gets a thread when it is first used."""
 
-    def __init__(self, running: "asyncio.AbstractEventLoop | None" = None) -> None:
+    def __init__(self, running: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = running
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -49,7 +47,7 @@ class HandlerLoop:
         self._tasks: set[asyncio.Task[Any]] = set()  # the loop itself holds them weakly
 
     @property
-    def loop(self) -> "asyncio.AbstractEventLoop":
+    def loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is None:
             import asyncio  # a process with only synchronous handlers does not need it
 
@@ -73,12 +71,12 @@ class HandlerLoop:
             with suppress(SystemExit, KeyboardInterrupt):
                 self.loop.run_forever()
 
-    def call(self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> T:
+    def call[T](self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> T:
         """Awaits ``function()`` in a task, and returns its result or raises its exception. The task runs in
         ``context``, by default a copy of the caller's."""
         return self.result(self.begin(function, context))
 
-    def begin(self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> "Future[T]":
+    def begin[T](self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> Future[T]:
         """Schedules a task on the loop that awaits ``function()`` in ``context``, and returns the future of its
         result."""
         import asyncio
@@ -96,7 +94,7 @@ class HandlerLoop:
             self._tasks.add(task)
             task.add_done_callback(ended)
 
-        def ended(task: "asyncio.Task[Any]") -> None:
+        def ended(task: asyncio.Task[Any]) -> None:
             self._tasks.discard(task)
             result, error = (None, asyncio.CancelledError()) if task.cancelled() else task.result()
             if error is None:
@@ -107,14 +105,14 @@ class HandlerLoop:
         self.loop.call_soon_threadsafe(create)
         return future
 
-    def result(self, future: "Future[T]") -> T:
+    def result[T](self, future: Future[T]) -> T:
         """Waits for a future that the loop completes, and returns its result or raises its exception."""
         self.wait(future)
         if (error := future.exception()) is not None:
             raise error  # not by result(), whose frames would be in its traceback
         return future.result()
 
-    def wait(self, future: "Future[Any]") -> None:
+    def wait(self, future: Future[Any]) -> None:
         """Waits until the future is done. Raises PostroomError if the loop is closed before that."""
         done = gate()
         future.add_done_callback(lambda _: done.open())
@@ -131,7 +129,7 @@ class HandlerLoop:
             self._thread.join()
 
 
-def await_on_loop(awaitable: Awaitable[T]) -> T:
+def await_on_loop[T](awaitable: Awaitable[T]) -> T:
     """Awaits something on the handlers' loop, from a synchronous handler. If the wait is interrupted, as by a time
     limit, the task is cancelled first."""
     import asyncio
@@ -158,7 +156,7 @@ def await_on_loop(awaitable: Awaitable[T]) -> T:
             loop.wait(future)
 
 
-class OnLoop(Generic[T]):
+class OnLoop[T]:
     """Lets synchronous code use an async context manager. One task creates, enters and exits it, as cancel scopes
     and context variables require. It sees the exceptions of the block, but cannot suppress them.
 
@@ -166,7 +164,7 @@ class OnLoop(Generic[T]):
     is before the end of the block if its task is cancelled."""
 
     context: Context
-    ended: "Future[None]"
+    ended: Future[None]
 
     def __init__(self, create: Callable[[], AbstractAsyncContextManager[T]]) -> None:
         self._create = create
@@ -205,11 +203,11 @@ class OnLoop(Generic[T]):
         if self._task is not None:
             self._task.cancel()
 
-    def _end(self, ended: "Future[None]") -> None:
+    def _end(self, ended: Future[None]) -> None:
         if not self._entered.done():
             self._entered.set_exception(ended.exception())
 
-    def _result(self, future: "Future[R]") -> R:
+    def _result[R](self, future: Future[R]) -> R:
         try:
             return self._loop.result(future)
         except BaseException:

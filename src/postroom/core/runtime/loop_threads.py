@@ -4,16 +4,13 @@ import os
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 from postroom.base.system.idle_threads import ShrinkingThreadPool
 
 from .attempt import running
 from .extension import Extension
 from .runtime import current
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAX_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 """The threads of one queue. It is the default of asyncio."""
@@ -33,7 +30,7 @@ class LoopThreads(ThreadPoolExecutor):
         for threads in list(self._pools_by_queue.values()):
             threads.shutdown(wait=wait, cancel_futures=cancel_futures)
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         managers = [extension.around_thread() for extension in current().extensions.select(Extension.around_thread)]
 
         def call() -> T:

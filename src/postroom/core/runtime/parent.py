@@ -76,7 +76,7 @@ def inherited() -> Parent | None:
     one."""
     try:
         return msgspec.json.decode(os.environ.get(VARIABLE, "null"), type=Parent | None)
-    except (msgspec.DecodeError, UnicodeError):  # another version of Postroom may have written it
+    except msgspec.DecodeError, UnicodeError:  # another version of Postroom may have written it
         return None
 
 

@@ -82,7 +82,7 @@ class Runtime:
         """The application's database, if a framework has provided one."""
         return self.configuration.database
 
-    def copy(self) -> "Runtime":
+    def copy(self) -> Runtime:
         """Returns a runtime in the same state, whose settings, declarations and extensions change independently."""
         return Runtime(
             configuration=copy.copy(self.configuration),
@@ -93,7 +93,7 @@ class Runtime:
             workers=self.workers,
         )
 
-    def broker_for(self, messages: Sequence[Message]) -> "tuple[Broker, float]":
+    def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
         """Returns the broker, and the seconds that a publish may take. Raises SettingsError, and NotPublished if the
         broker cannot be created in time for these messages."""
         version = self.configuration.version
@@ -146,7 +146,7 @@ class Runtime:
         for cached_broker, _ in list(self._brokers.values()):
             cached_broker.close()
 
-    def _create_broker(self, version: int, messages: Sequence[Message]) -> "tuple[Broker, float]":
+    def _create_broker(self, version: int, messages: Sequence[Message]) -> tuple[Broker, float]:
         timeout = self.configuration.publish_timeout()
         inherits_test = self.test_relay is None and os.environ.get("POSTROOM_BROKER") == TEST_BROKER
         if inherits_test and self.configuration.settings().broker == TEST_BROKER:
@@ -176,7 +176,7 @@ class Runtime:
                 old_entry[0].close()
         return entry
 
-    def _checked_broker(self) -> "Broker":
+    def _checked_broker(self) -> Broker:
         patcher = imported("eventlet.patcher")
         if patcher is not None and patcher.is_monkey_patched("thread"):
             raise SettingsError(
@@ -214,7 +214,7 @@ def current() -> Runtime:
     return _current
 
 
-def broker() -> "Broker":
+def broker() -> Broker:
     """Returns the current broker, which connects when it is first used. Raises SettingsError."""
     return _current.broker_for(())[0]
 
@@ -225,7 +225,7 @@ def new_broker(
     management: str | None = None,
     current_url: Callable[[], str] | None = None,
     environment: str | None = None,
-) -> "Broker":
+) -> Broker:
     """Returns a new broker object, which the caller closes. The arguments are those of ``brokers.connect``."""
     configuration = _current.configuration
     return brokers.connect(

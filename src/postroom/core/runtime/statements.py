@@ -32,11 +32,11 @@ REPEAT_INTERVAL: Final = 1.0
 MAX_DELAY: Final = 1.0
 """Seconds for which a handler is held back while its statement is being cancelled."""
 
-scope: Final[ContextVar["StatementScope | None"]] = ContextVar("postroom_statements", default=None)
+scope: Final[ContextVar[StatementScope | None]] = ContextVar("postroom_statements", default=None)
 
 
 class _ThisThread(threading.local):
-    call: "StatementScope | None" = None
+    call: StatementScope | None = None
 
 
 _this_thread: Final = _ThisThread()
@@ -46,19 +46,19 @@ class StatementScope:
     """The statements of an event. As a context manager, it surrounds a part of an event whose statements can be
     cancelled separately. It has no constructor, because each event creates one and most never use it."""
 
-    outer: "tuple[StatementScope, ...]" = ()
+    outer: tuple[StatementScope, ...] = ()
     """The scopes of which this one is a part."""
     _events: tuple[Event, ...] = ()  # for a thread that lacks the context of the attempt
     has_used_database = False
     """Whether this scope has used what a database has too little of: a server's connection, or SQLite's lock."""
 
     @staticmethod
-    def current() -> "StatementScope | None":
+    def current() -> StatementScope | None:
         """Returns the scope to which a statement belongs if it begins here, or None outside events."""
         return _this_thread.call or scope.get()
 
     @staticmethod
-    def for_thread() -> "StatementScope":
+    def for_thread() -> StatementScope:
         """Returns the scope of a call that a task hands to a thread. Create it in the task, and enter it on the
         thread. No exception can interrupt such a call, so its statements are cancelled until it returns."""
         return _CallScope()
@@ -82,11 +82,11 @@ class StatementScope:
             enclosing_scope.has_used_database = True
 
     @property
-    def watches(self) -> "set[weakref.ref[StatementWatch]]":
+    def watches(self) -> set[weakref.ref[StatementWatch]]:
         return vars(self).setdefault("_watches", set())  # type: ignore[no-any-return]
 
     @property
-    def calls(self) -> "set[_CallScope]":
+    def calls(self) -> set[_CallScope]:
         return vars(self).setdefault("_calls", set())  # type: ignore[no-any-return]
 
     def cancel(self) -> None:
@@ -109,7 +109,7 @@ class StatementScope:
         for watch in self._watches_in_use():
             watch.recover(until)
 
-    def _watches_in_use(self) -> "list[StatementWatch]":
+    def _watches_in_use(self) -> list[StatementWatch]:
         return [watch for reference in self.watches.copy() if (watch := reference()) is not None]
 
 

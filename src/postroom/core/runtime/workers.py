@@ -1,13 +1,10 @@
 """Who runs the jobs, as seen by code that enqueues them or waits for them."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from postroom.base.settings import HistoryOptions
 
 from .configuration import Configuration
-
-T = TypeVar("T")
 
 
 class Workers:
@@ -42,7 +39,7 @@ class Workers:
         leaves no worker to ask."""
         return False
 
-    async def call_in_thread(self, act: Callable[[], T]) -> T:
+    async def call_in_thread[T](self, act: Callable[[], T]) -> T:
         """Calls a blocking function on a thread where it may call ``catch_up``."""
         import asyncio
 

@@ -5,17 +5,15 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from postroom.base.system.threads import in_background
 
 MAX_AGE: Final = 10.0
 """Seconds for which an expired value may stand in for one that is still being read."""
 
-T = TypeVar("T")
 
-
-class BackgroundCache(Generic[T]):
+class BackgroundCache[T]:
     """Caches the result of ``read`` for ``seconds``, and then refreshes it on one background thread. Callers wait up
     to ``timeout`` seconds for the new value, and then get the old one, unless ``MAX_AGE`` has passed too."""
 

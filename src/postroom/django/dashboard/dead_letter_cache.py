@@ -52,7 +52,7 @@ class DeadLetterCache:
             return ""
         return f"Still loading: {self._read_count:,} of {self._total_count:,} dead letters are read so far."
 
-    def within(self, time_range: TimeRange) -> "DeadLetterCache":
+    def within(self, time_range: TimeRange) -> DeadLetterCache:
         """Returns the cache of the letters that have died in a range of time."""
         return self._get_range_cache(time_range) if time_range.is_bounded else self
 

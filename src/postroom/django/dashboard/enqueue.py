@@ -84,7 +84,7 @@ def enqueue_form(request: HttpRequest, queue: str) -> HttpResponse:
     return form.submit() if request.method == "POST" else form.render()
 
 
-def _build_rerun_form(request: HttpRequest, signatures: dict[str, Signature], original: KeptCall) -> "EnqueueForm":
+def _build_rerun_form(request: HttpRequest, signatures: dict[str, Signature], original: KeptCall) -> EnqueueForm:
     signature = signatures.get(original.route.label) or signatures.get(original.name)
     if signature is None:
         raise PostroomError(

@@ -116,5 +116,5 @@ def _format_for_editing(body: bytes) -> str:
     """Returns the payload as it was published, indented if it is JSON. Empty if it is binary."""
     try:
         return safe_json(msgspec.json.format(body, indent=2).decode())
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return body.decode(errors="ignore") if body.isascii() else ""

@@ -130,14 +130,14 @@ class BrokerMonitor:
         """Returns what each queue has cost in the period, or None while that is not read."""
         try:
             return self._costs[period].get(COST_TIMEOUT)
-        except (TimeoutError, PostroomError):  # The charts say why the metrics cannot be read.
+        except TimeoutError, PostroomError:  # The charts say why the metrics cannot be read.
             return None
 
     def get_pause_of_all(self) -> str:
         """Returns ``pause_of_all``, or an empty string if the broker does not answer, which the pages say anyway."""
         try:
             return self.pause_of_all.get(PAUSE_TIMEOUT)
-        except (TimeoutError, PostroomError):
+        except TimeoutError, PostroomError:
             return ""
 
     def forget(self, queue: str) -> None:

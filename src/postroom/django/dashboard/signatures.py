@@ -88,7 +88,7 @@ class ArgumentField:
                 return str(msgspec.to_builtins(time.fromisoformat(text.zfill(len("09:00")))))
         except InvalidTimeRange as error:
             raise WrongPayload(str(error)) from None
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             if self.is_datetime:  # The decoder would suggest a stricter form than the form's help does.
                 raise WrongPayload(
                     f"the argument {self.name} must be a date and time such as 2027-01-31 09:00"

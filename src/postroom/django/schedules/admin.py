@@ -42,7 +42,7 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
             self.message_user(request, notice.text, messages.SUCCESS)
         return super().changelist_view(request, extra_context)
 
-    def get_queryset(self, request: HttpRequest) -> "QuerySet[Schedule]":
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Schedule]:
         """Avoids replicas, because saving a stale schedule would undo its latest change."""
         return on_primary(super().get_queryset(request))
 
@@ -62,13 +62,13 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
             self.message_user(request, f"{obj}: {doubt}", messages.WARNING)
 
     @admin.action(description="Pause", permissions=["change"])
-    def pause(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
+    def pause(self, request: HttpRequest, schedules: QuerySet[Schedule]) -> None:
         """Disables the schedules. Events that fall due during the pause are skipped."""
         paused_count = schedules.update(enabled=False)
         show_notice(request, f"{pluralize(paused_count, 'schedule')} paused.")
 
     @admin.action(description="Resume", permissions=["change"])
-    def resume(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
+    def resume(self, request: HttpRequest, schedules: QuerySet[Schedule]) -> None:
         resumed_count = 0
         for schedule in schedules:
             schedule.enabled = True
@@ -78,7 +78,7 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
                 show_notice(request, f"{pluralize(resumed_count, 'schedule')} resumed.")
 
     @admin.action(description="Enqueue a job now", permissions=["change"])
-    def publish_now(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
+    def publish_now(self, request: HttpRequest, schedules: QuerySet[Schedule]) -> None:
         reports = []
         for schedule in schedules:
             with self._reporting(request, schedule):

@@ -8,7 +8,7 @@ from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 
-class MomentField(models.DateTimeField):  # type: ignore[type-arg]  # Django's fields take no type at run time
+class MomentField(models.DateTimeField):
     """A DateTimeField that takes aware times with ``USE_TZ = False`` too.
 
     With that setting Django stores local times, of which one hour comes twice when clocks go back. This field stores

@@ -1,6 +1,6 @@
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ValidationError
@@ -8,7 +8,7 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
 from postroom.base.schedules.schedule_doubts import Doubt, find_doubt
-from postroom.base.schedules.schedule_times import ScheduleTimes, check_timezone, cron, parse_schedule
+from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, check_timezone, cron, parse_schedule
 from postroom.base.system import time_of_day
 from postroom.base.wire.message import Content
 from postroom.base.wire.tick_ids import tick_id
@@ -69,7 +69,8 @@ class Schedule(models.Model):
 
     def times(self) -> ScheduleTimes:
         """Returns the times at which this schedule is due. Raises DeclarationError."""
-        return parse_schedule(cron(self.every, self.timezone) if self._is_cron() else self.every, self.missed)
+        every = cron(self.every, self.timezone) if self._is_cron() else self.every
+        return parse_schedule(every, cast(Missed, self.missed))
 
     def _is_cron(self) -> bool:
         return len(self.every.split()) > 2 or self.every.lstrip().startswith("@")
@@ -107,7 +108,7 @@ class Schedule(models.Model):
         if problems:
             raise ValidationError(problems)
 
-    def _set_version(self, stored: "Schedule | None") -> None:
+    def _set_version(self, stored: Schedule | None) -> None:
         """Keeps the version of an unchanged payload. Any other has the job's current version."""
         self.version = None
         if stored is not None and stored.payload == self.payload:

@@ -48,7 +48,7 @@ def _advance_schedules(now: datetime) -> None:
         try:
             with atomic_for(Schedule):
                 changes = publish_due(schedule, now)
-        except (DatabaseError, OutboxError):
+        except DatabaseError, OutboxError:
             raise
         except Exception as error:
             # Tried again at the next call, until somebody has mended it. The others must not wait for that.

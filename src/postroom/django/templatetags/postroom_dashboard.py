@@ -30,7 +30,7 @@ def time_zone() -> str:
 
 
 @register.filter
-def call(displayed_call: "DisplayedCall") -> str:
+def call(displayed_call: DisplayedCall) -> str:
     """Writes a job's name in bold, and its arguments if they may be shown."""
     if displayed_call.arguments is None:
         return format_html("<b>{}</b>", displayed_call.name)

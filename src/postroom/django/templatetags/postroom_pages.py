@@ -40,7 +40,7 @@ def _find_address(view: str) -> str:
         try:
             address = reverse(name)
             match = resolve("/" + address.removeprefix(get_script_prefix()))
-        except (NoReverseMatch, Resolver404):
+        except NoReverseMatch, Resolver404:
             continue
         if match.func.__module__.startswith("postroom."):
             return address

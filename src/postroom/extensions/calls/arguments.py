@@ -97,7 +97,7 @@ def fields_in(body: bytes) -> dict[str, msgspec.Raw] | None:
     """Returns the undecoded fields of a JSON object, or None if the body is something else."""
     try:
         return _decode_fields(body)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
 
 
@@ -175,7 +175,7 @@ class Arguments:
         if h.CALL in event.headers and not self.takes_any_keyword:
             try:
                 self._validate_names(event.body)
-            except (msgspec.DecodeError, ValueError, RecursionError):
+            except msgspec.DecodeError, ValueError, RecursionError:
                 check_known(self._name, self._signature, event)
         return event.body
 

@@ -43,7 +43,7 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
     """A job or a flow. ``has_own_queue`` says whether a flow that calls it must publish the call, because it has
     options or is a flow itself. Each method that returns a ``Content`` raises WrongPayload."""
 
-    declared: "DeclaredFunction"
+    declared: DeclaredFunction
     arguments: Arguments | SingleArgument
     route: Route[Any]
     has_own_queue: bool

@@ -53,7 +53,7 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
     return result
 
 
-async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act: "partial[Any]") -> Encoded:
+async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act: partial[Any]) -> Encoded:
     """Runs the step ``act`` of an async flow in a transaction, and returns its encoded result. ``run`` passes a
     blocking function to ``in_transaction``. A plain step runs in a thread, and an async one on the event loop."""
     if not is_async(act.func):

@@ -117,7 +117,7 @@ def digest_with(encode: Callable[[Any], bytes], arguments: Any) -> str:
     """Returns a hash of the encoded arguments, or an empty string if they cannot be encoded."""
     try:
         return _hash(encode(arguments))
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         return ""
 
 
@@ -158,7 +158,7 @@ def _hashes_by_path(arguments: Any, digest: str, revealed: Revealed) -> dict[str
     parts: defaultdict[str, list[str]] = defaultdict(list)
     try:
         _collect(arguments, "", parts, revealed)
-    except (RecursionError, TypeError, ValueError, OverflowError):
+    except RecursionError, TypeError, ValueError, OverflowError:
         return {"": digest, OPAQUE: ""}
     return {path: _hash(ascii(values).encode(), size=6) for path, values in parts.items()}
 
@@ -170,7 +170,7 @@ def same_fields(before: dict[str, str], now: dict[str, str]) -> bool:
     return fewer.items() <= more.items()
 
 
-def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]", revealed: Revealed) -> None:
+def _collect(value: Any, path: str, parts: defaultdict[str, list[str]], revealed: Revealed) -> None:
     """Appends texts that describe ``value`` to ``parts[path]``. Each field of a record gets a path of its own."""
     texts = parts[path]
     if revealed:

@@ -36,7 +36,7 @@ def choices_to_reveal(arguments: Any) -> Iterator[Revealed]:
         yield {id(secret): secret for group in choice for secret in group}
 
 
-def _find_secrets(value: Any, place: str, by_place: "defaultdict[str, list[Any]]") -> None:
+def _find_secrets(value: Any, place: str, by_place: defaultdict[str, list[Any]]) -> None:
     if is_secret_type(type(value)):
         if not is_masked(value):
             by_place[place].append(value)

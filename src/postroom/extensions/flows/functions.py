@@ -4,15 +4,14 @@ Without an annotation, standard types such as times, decimals and sets arrive as
 other objects are refused.
 """
 
-import dis
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
 from pkgutil import resolve_name
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, TypeVar
 
 import msgspec
@@ -26,6 +25,8 @@ from postroom.base.wire.values import ANY, UncheckedType, ValueType, apply_shape
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import current, is_own_package
 from postroom.extensions.calls.arguments import fields_in
+
+from .bytecode import ReadConstants, vocabulary, walk_code, written_constants
 
 LAMBDA: Final = "<lambda>"
 _NOTES: Final = "notes"
@@ -45,7 +46,7 @@ def location_of(function: Callable[..., Any]) -> str:
     return f"{getattr(defined, '__module__', '')}:{defined.__qualname__}"
 
 
-def identity_of(function: Callable[..., Any]) -> str:
+def identity_of(function: Callable[..., Any], read_constants: ReadConstants = written_constants) -> str:
     """Returns a function's location. If other functions can share that, a space and a hash follow, which covers a
     lambda's code, the functions that a closure calls, and the class of a bound method or a callable object."""
     parts: list[str] = []
@@ -55,7 +56,7 @@ def identity_of(function: Callable[..., Any]) -> str:
         parts.append(owner_class.__qualname__)
     if isinstance(function, FunctionType) and "<" in function.__qualname__:
         if function.__name__ == LAMBDA:
-            parts.append(_vocabulary(function.__code__))
+            parts.append(vocabulary(function.__code__, read_constants))
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # the variable has no value yet
                 if inspect.isfunction(cell.cell_contents):
@@ -73,34 +74,7 @@ def names_in(function: Callable[..., Any]) -> set[str]:
 
 def mentioned_in(function: FunctionType) -> set[str]:
     """Returns the global names, attributes and free variables that a function's code refers to."""
-    return {name for code in _walk_code(function.__code__) for name in code.co_names + code.co_freevars}
-
-
-@lru_cache(1000)
-def _vocabulary(code: CodeType) -> str:
-    """Returns the names and constants in a lambda. Unlike its bytecode, they are the same in every Python version."""
-    words: set[object] = set(code.co_freevars)
-    for nested_code in _walk_code(code):
-        words.update(nested_code.co_names)
-        for constant in nested_code.co_consts:
-            values = constant if isinstance(constant, tuple | frozenset) else (constant,)
-            for value in values:
-                if type(value) in (str, bytes, int, float, bool):
-                    words.add((value, type(value).__name__))
-        # Since Python 3.14, small integers are part of the bytecode instead of the constants.
-        words.update(
-            (instruction.argval, "int")
-            for instruction in dis.get_instructions(nested_code)
-            if instruction.opname == "LOAD_SMALL_INT"
-        )
-    return " ".join(sorted(map(repr, words)))
-
-
-def _walk_code(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _walk_code(constant)
+    return {name for code in walk_code(function.__code__) for name in code.co_names + code.co_freevars}
 
 
 def exists(location: str) -> bool:
@@ -111,7 +85,7 @@ def exists(location: str) -> bool:
     if not is_local:
         return function is not None and location_of(function) == location
     code = getattr(inspect.unwrap(function), "__code__", None) if function is not None else None
-    return code is not None and any(nested_code.co_qualname == name for nested_code in _walk_code(code))
+    return code is not None and any(nested_code.co_qualname == name for nested_code in walk_code(code))
 
 
 def reference(function: Callable[..., Any]) -> str:
@@ -142,7 +116,7 @@ def _is_own(path: str) -> bool:
 def _import_or_none(path: str) -> Any:
     try:
         return resolve_name(path)
-    except (ImportError, AttributeError, ValueError):
+    except ImportError, AttributeError, ValueError:
         return None
 
 
@@ -294,7 +268,7 @@ def portable_arguments(
         bound = _signature(function).bind(*args, **kwargs)
         for name in bound.arguments:
             _parameter_type(function, name)
-    except (TypeError, ValueError, DeclarationError):  # The step's handler reports this.
+    except TypeError, ValueError, DeclarationError:  # The step's handler reports this.
         return [args, kwargs], {}
     notes = {}
 

@@ -11,7 +11,7 @@ patience is long beside the replay that follows it.
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from postroom.extend import Attempt
 from postroom.extensions.results.results import ResultRow
@@ -19,9 +19,7 @@ from postroom.extensions.results.results import ResultRow
 from .journal import Journal
 from .step_context import call_in_thread
 
-T = TypeVar("T")
-
-Operation = Generator[float, None, T]
+type Operation[T] = Generator[float, None, T]
 """An operation of a flow that may linger. It yields the seconds for which its caller is to sleep."""
 
 PATIENCE_PER_ROW: Final = 0.00025
@@ -98,14 +96,14 @@ class Lingering:
         return False
 
 
-def complete(operation: Operation[T]) -> T:
+def complete[T](operation: Operation[T]) -> T:
     """Carries out an operation, and returns its result."""
     while not isinstance(outcome := _advance(operation), tuple):
         time.sleep(outcome)
     return outcome[0]
 
 
-async def complete_async(operation: Operation[T]) -> T:
+async def complete_async[T](operation: Operation[T]) -> T:
     """Does what ``complete`` does. It sleeps without a thread, which the awaited step may need."""
     import asyncio
 
@@ -114,7 +112,7 @@ async def complete_async(operation: Operation[T]) -> T:
     return outcome[0]
 
 
-def _advance(operation: Operation[T]) -> float | tuple[T]:
+def _advance[T](operation: Operation[T]) -> float | tuple[T]:
     """Returns the seconds to sleep, or a tuple with the operation's result."""
     try:
         return next(operation)

@@ -35,7 +35,7 @@ MAX_USES: Final = 100_000
 _GUESSED: Final = ResultRow("", 0, StepState.DONE, "", b"null", 0.0)
 
 
-def lookaheads(definition: Definition, attempt: Attempt, journal: Journal) -> Iterator["Lookahead"]:
+def lookaheads(definition: Definition, attempt: Attempt, journal: Journal) -> Iterator[Lookahead]:
     """Yields the replays that the caller must run, one after the other. Afterwards the journal's history starts from
     the top, and knows its ``still_called``. Raises FlowChanged if a sleep would be cut short."""
     history = journal.history.from_the_top()
@@ -63,7 +63,7 @@ def lookaheads(definition: Definition, attempt: Attempt, journal: Journal) -> It
 class Lookahead(Execution):
     """A replay in which a new step returns ``guess`` instead of running. It ends at the first write."""
 
-    def __init__(self, definition: Definition, attempt: Attempt, journal: Journal, guess: "Guess | None") -> None:
+    def __init__(self, definition: Definition, attempt: Attempt, journal: Journal, guess: Guess | None) -> None:
         super().__init__(definition, attempt, cast(Journal, _ReadOnlyJournal(journal)))
         self.has_guessed = False
         self.has_raised = False

@@ -1,5 +1,7 @@
-"""Reads the checkpoints and events of flows that release 0.2 has begun."""
+"""Reads the checkpoints and events of flows that earlier releases have begun."""
 
+from collections.abc import Callable
+from types import CodeType
 from typing import Any, Final
 
 import msgspec
@@ -10,8 +12,10 @@ from postroom.base.wire.step_key import StepKey
 from postroom.extend import SweepAction, broker
 from postroom.extensions.results.retries import retry_while_unavailable
 
+from .bytecode import loaded_constants
 from .fingerprint import Revealed, StepSource, digest_with
 from .former_secrets import choices_to_reveal
+from .functions import identity_of
 from .identity import Identity
 
 TIMER_MARGIN: Final = 86400
@@ -23,6 +27,16 @@ def has_function(source: StepSource, identity: Identity) -> bool:
     """Returns whether the checkpoint ``source`` may belong to the function ``identity``. If the checkpoint has no
     path, or the function has no module, they cannot be compared, and count as a match."""
     return source.path in ("", identity.location) or not identity.has_module
+
+
+def identity_on_python_3_14(function: Callable[..., Any]) -> str:
+    """Returns the identity that releases up to 0.10 gave a function on Python 3.14. That of a lambda included the
+    constants that the compiler had added or left unused, and not those in slices."""
+    return identity_of(function, _compiled_constants)
+
+
+def _compiled_constants(code: CodeType) -> list[object]:
+    return [*code.co_consts, *loaded_constants(code)]
 
 
 def has_arguments(source: StepSource, old_arguments: Any, arguments: Any) -> bool:

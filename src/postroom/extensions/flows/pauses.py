@@ -34,7 +34,7 @@ MAX_POLL_INTERVAL: Final = 30.0
 ITEMS_PER_SECOND: Final = 100
 """The items of a parallel step are tried again at this rate, so that a large one does not keep the workers busy."""
 
-_trusted_until: dict[tuple[str, "PauseTarget"], float] = {}
+_trusted_until: dict[tuple[str, PauseTarget], float] = {}
 """The monotonic time until which a target counts as not paused, by the broker's URL and the target."""
 
 

@@ -5,14 +5,14 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast, overload
-from zlib import crc32
+from typing import Any, Literal, NoReturn, Protocol, Self, cast, overload
 
 from postroom.base.signals import Retry
 from postroom.errors import StepFailed
 from postroom.extend import Api, Queue, Specification, current_attempt
 
 from . import steps
+from .bytecode import digest_of_instructions
 from .definition import StepOptions
 from .exactly_once import in_async_transaction
 from .execution import Execution, Pause
@@ -23,14 +23,10 @@ from .step_context import call_function, call_in_thread, call_step, call_to_the_
 from .step_keys import Step
 from .timeouts import is_under_timeout
 
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
-
 _DEFAULTS = StepOptions()
 
 
-class _ChildFlow(Protocol[P]):
+class _ChildFlow[**P](Protocol):
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
 
 
@@ -123,11 +119,11 @@ class Run(_Operations):
     """
 
     @overload
-    def step(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def step[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
-    def step(self, function: _ChildFlow[P], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    def step[**P](self, function: _ChildFlow[P], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
     @overload
-    def step(self, function: Queue[R], payload: R, /) -> Any: ...
+    def step[R](self, function: Queue[R], payload: R, /) -> Any: ...
     def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Calls the function, and checkpoints and returns its result, which must be JSON of the annotated type.
 
@@ -146,7 +142,7 @@ class Run(_Operations):
             return self.each(function, self._payload(function, args, kwargs))[0]
         return self._step(function, args, kwargs, once=False)
 
-    def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def once[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls a function like ``step``, in a transaction of the application's database that also stores its result.
 
         The function's writes to that database, and the jobs that it enqueues, take effect exactly once, even if the
@@ -177,7 +173,7 @@ class Run(_Operations):
             return execution.result_of(step)
 
     @overload
-    def each(
+    def each[T, R](
         self,
         function: Callable[[T], R] | Queue[T],
         items: Iterable[T],
@@ -187,7 +183,7 @@ class Run(_Operations):
         return_exceptions: Literal[False] = ...,
     ) -> list[R]: ...
     @overload
-    def each(
+    def each[T, R](
         self,
         function: Callable[[T], R] | Queue[T],
         items: Iterable[T],
@@ -235,7 +231,7 @@ class Run(_Operations):
             complete(self._sleep(seconds, parts, _call_site()))
 
     @overload
-    def wait_for(self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...
+    def wait_for[T](self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...
     @overload
     def wait_for(self, name: str, timeout: Pause | None = None, *, type: object = ...) -> Any: ...
     def wait_for(self, name: str, timeout: Pause | None = None, *, type: object = Any) -> Any:
@@ -291,13 +287,13 @@ class AsyncRun(_Operations):
             self._execution.check_not_left()
 
     @overload
-    async def step(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step[**P, T](self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
-    async def step(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
-    async def step(self, function: _ChildFlow[P], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    async def step[**P](self, function: _ChildFlow[P], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
     @overload
-    async def step(self, function: Queue[R], payload: R, /) -> Any: ...
+    async def step[R](self, function: Queue[R], payload: R, /) -> Any: ...
     async def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Runs a step and checkpoints its result, as ``Run.step`` does."""
         if isinstance(function, Queue):
@@ -305,9 +301,9 @@ class AsyncRun(_Operations):
         return await self._step(function, args, kwargs, once=False)
 
     @overload
-    async def once(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def once[**P, T](self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
-    async def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def once[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def once(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Runs a step like ``Run.once``. An async function needs an async engine of SQLAlchemy, and gets its session
         from ``postroom.sqlalchemy.current_async_session()``. Django has no async transactions."""
@@ -353,11 +349,11 @@ class AsyncRun(_Operations):
         if await call_to_the_end(attempt, partial(execution.finish, step, result)) or was_cancelled:
             raise Retry("the flow continues with its next step", after=0)
 
-    async def _unless_cancelled(self, act: Callable[[], T]) -> T:
+    async def _unless_cancelled[T](self, act: Callable[[], T]) -> T:
         """Returns ``act()``, which runs on a thread if the flow is cancelled, because only then may it block."""
         return await call_in_thread(act) if self._execution.is_cancelled else act()
 
-    async def _call(self, step: Step, act: "partial[Any]", once: bool) -> tuple[bytes, str]:
+    async def _call(self, step: Step, act: partial[Any], once: bool) -> tuple[bytes, str]:
         execution = self._execution
 
         async def call() -> tuple[bytes, str]:
@@ -368,12 +364,12 @@ class AsyncRun(_Operations):
         limit = self._options.timeout or execution.definition.timeout
         return await call_step(current_attempt(), call, partial(execution.keys.use, step), limit)
 
-    async def _blocking(self, act: Callable[..., T], *arguments: Any) -> T:
+    async def _blocking[T](self, act: Callable[..., T], *arguments: Any) -> T:
         with self._execution:
             await self._prepare_to_suspend()
             return await call_in_thread(partial(act, *arguments))
 
-    async def _waiting(self, operation: Operation[T]) -> T:
+    async def _waiting[T](self, operation: Operation[T]) -> T:
         with self._execution:
             await self._prepare_to_suspend()
             return await complete_async(operation)
@@ -383,7 +379,7 @@ class AsyncRun(_Operations):
         self._execution.is_under_timeout = await is_under_timeout(self._execution.function_call)
 
     @overload
-    async def each(
+    async def each[T, R](
         self,
         function: Callable[[T], Awaitable[R]],
         items: Iterable[T],
@@ -393,7 +389,7 @@ class AsyncRun(_Operations):
         return_exceptions: Literal[False] = ...,
     ) -> list[R]: ...
     @overload
-    async def each(
+    async def each[T, R](
         self,
         function: Callable[[T], Awaitable[R]],
         items: Iterable[T],
@@ -403,7 +399,7 @@ class AsyncRun(_Operations):
         return_exceptions: Literal[True],
     ) -> list[R | StepFailed]: ...
     @overload
-    async def each(
+    async def each[T, R](
         self,
         function: Callable[[T], R] | Queue[T],
         items: Iterable[T],
@@ -413,7 +409,7 @@ class AsyncRun(_Operations):
         return_exceptions: Literal[False] = ...,
     ) -> list[R]: ...
     @overload
-    async def each(
+    async def each[T, R](
         self,
         function: Callable[[T], R] | Queue[T],
         items: Iterable[T],
@@ -437,7 +433,7 @@ class AsyncRun(_Operations):
         await self._waiting(self._sleep(seconds, parts, _call_site()))
 
     @overload
-    async def wait_for(self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...
+    async def wait_for[T](self, name: str, timeout: Pause | None = None, *, type: type[T]) -> T: ...
     @overload
     async def wait_for(self, name: str, timeout: Pause | None = None, *, type: object = ...) -> Any: ...
     async def wait_for(self, name: str, timeout: Pause | None = None, *, type: object = Any) -> Any:
@@ -457,4 +453,4 @@ def _call_site() -> str:
     """Returns a digest of the place from which the caller was called. It changes with the instructions of that
     function, but not with its file, its comments or the values of its constants."""
     frame = sys._getframe(2)
-    return f"{crc32(frame.f_code.co_code):x}:{frame.f_lasti}"
+    return f"{digest_of_instructions(frame.f_code)}:{frame.f_lasti}"

@@ -69,7 +69,7 @@ class StepCall:
 
     @property
     def fields(self) -> dict[str, str]:
-        if self._fields is None:  # not ``cached_property``, whose lock all threads share in Python 3.11
+        if self._fields is None:
             self._fields = field_hashes(self._arguments, self.digest)
         return self._fields
 
@@ -115,7 +115,7 @@ class StepCall:
         source = source_in(text)
         return former_locations(self.jobs, source, source.read_details())
 
-    def _with_former_locations(self, former: dict[str, str]) -> "StepCall":
+    def _with_former_locations(self, former: dict[str, str]) -> StepCall:
         """Returns the call as it was when its jobs were at their ``former`` locations."""
         call = copy(self)
         if self._is_all:
@@ -159,7 +159,9 @@ class StepCall:
             return True
         if source.identity is None:
             return old_data.has_function(source, identity)
-        return source.identity == self.identity
+        if source.identity == self.identity:
+            return True
+        return identity.is_lambda and source.identity == old_data.identity_on_python_3_14(self._functions[0])
 
     def _has_arguments_of(self, source: StepSource) -> bool:
         if source.identity is None:

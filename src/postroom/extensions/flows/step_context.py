@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system import safe_points
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     from postroom.extend import Waker
 
-T = TypeVar("T")
 
 MAX_THREADS: Final = 1000
 """As many as a handler's ``concurrency`` can be. They are started when needed."""
@@ -94,7 +93,7 @@ def idempotent(key: Callable[[], str]) -> Iterator[None]:
         _key.reset(token)
 
 
-def unless_cut_short(act: Callable[[], T]) -> T:
+def unless_cut_short[T](act: Callable[[], T]) -> T:
     """Returns ``act()``. If its result or its error rests on the false answer of a call that an interruption has cut
     short, it raises the interruption's exception instead."""
     try:
@@ -103,7 +102,7 @@ def unless_cut_short(act: Callable[[], T]) -> T:
         raise_if_missed()
 
 
-async def call_in_thread(act: Callable[[], T]) -> T:
+async def call_in_thread[T](act: Callable[[], T]) -> T:
     """Calls a function that blocks, on a thread where it may use the application's database."""
     import asyncio
 
@@ -127,7 +126,7 @@ async def call_in_thread(act: Callable[[], T]) -> T:
     raise timeouts[0]
 
 
-class _PlainStep(Generic[T]):
+class _PlainStep[T]:
     """The call of a plain step in an async flow. One thread runs it, and the flow's task can stop it."""
 
     def __init__(self, act: Callable[[], T]) -> None:
@@ -207,7 +206,7 @@ class _PlainStep(Generic[T]):
                 self._waker.on_raise()
 
 
-async def call_function(act: "partial[Any]") -> Any:
+async def call_function(act: partial[Any]) -> Any:
     """Returns the result of a step's function in an async handler. A plain one runs like ``call_in_thread``, and is
     stopped if the task is cancelled."""
     import asyncio
@@ -250,7 +249,7 @@ async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
 
 
 @cache
-def _threads(pid: int) -> "Executor":
+def _threads(pid: int) -> Executor:
     """Returns the thread pool for the steps of the process ``pid``. The loop's own executor has too few threads for
     flows that wait for one commit."""
     from postroom.base.system.idle_threads import ShrinkingThreadPool
@@ -258,7 +257,7 @@ def _threads(pid: int) -> "Executor":
     return ShrinkingThreadPool("postroom-step", MAX_THREADS)
 
 
-async def call_step(
+async def call_step[T](
     attempt: Attempt, act: Callable[[], Awaitable[T]], key: Callable[[], str], limit: float | None
 ) -> T:
     """Awaits a step for at most ``limit`` seconds, in the surroundings that ``idempotent`` gives a synchronous one.
@@ -282,7 +281,9 @@ async def call_step(
         _key.reset(token)
 
 
-async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, statements: StatementScope) -> T:
+async def _within[T](
+    attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, statements: StatementScope
+) -> T:
     """Awaits ``act()``, and returns its result. After ``limit`` seconds it cancels the step and its
     ``statements``, and raises TimeLimitReached. The consumer's own limit follows if the step goes on."""
     import asyncio
@@ -302,7 +303,7 @@ async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: floa
         raise TimeLimitReached(f"over its limit of {limit:g} s") from error.__cause__
 
 
-def _expire(timeout: "asyncio.Timeout", statements: StatementScope) -> None:
+def _expire(timeout: asyncio.Timeout, statements: StatementScope) -> None:
     import asyncio
 
     timeout.reschedule(0)

@@ -279,7 +279,7 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
 def of_function(
     definition: Definition,
     function: Callable[..., Any],
-    calls: "Sequence[partial[Any]]",
+    calls: Sequence[partial[Any]],
     once: bool,
     options: StepOptions,
 ) -> ParallelItems:
@@ -295,7 +295,7 @@ def call_of_job(function: Any, args: Sequence[Any], kwargs: dict[str, Any], opti
     return StepCall(base, options.name, [call.func], arguments, list, identity)
 
 
-def _describe(function: Callable[..., Any], calls: "Sequence[partial[Any]]") -> tuple[str, str, Any]:
+def _describe(function: Callable[..., Any], calls: Sequence[partial[Any]]) -> tuple[str, str, Any]:
     """Returns the base, the identity and the arguments of a step that makes these calls of one function."""
     base = getattr(function, "__qualname__", "each")
     identity = f"{location_of(partial(function).func)} each"
@@ -335,7 +335,7 @@ def _of_calls(
     base: str,
     identity: str,
     arguments: Any,
-    calls: "Sequence[partial[Any]]",
+    calls: Sequence[partial[Any]],
     once: bool,
     options: StepOptions,
 ) -> ParallelItems:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -46,8 +46,6 @@ from .machine import DeliveryInput, DropInput, FollowUp, Input, transition, wake
 from .messages import TIMER_PREFIX, FlowCancellation, Timer, message_for
 from .record import NOTIFIED, SUSPENDED, TOMBSTONE, FlowRecord, StoredFlow, stored_in
 
-T = TypeVar("T")
-
 PRECISION: Final = 0.05
 """Seconds by which a sleep or a timeout may end early."""
 TOMBSTONE_RETENTION: Final = 7 * 86400.0
@@ -69,7 +67,7 @@ class FlowStore:
         self.results = FlowRows(with_retries(table) if broker is None else table, queue)
         self._in_handler = broker is None
 
-    def call(self, act: Callable[[], T]) -> T:
+    def call[T](self, act: Callable[[], T]) -> T:
         """Calls a function that uses the broker. In a handler, it is retried while the broker is unavailable."""
         is_retry = False
 

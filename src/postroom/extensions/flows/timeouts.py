@@ -2,7 +2,7 @@
 
 import gc
 from itertools import pairwise
-from types import CoroutineType, MethodType
+from types import CoroutineType
 
 
 async def is_under_timeout(coroutine: object) -> bool:
@@ -25,22 +25,13 @@ async def is_under_timeout(coroutine: object) -> bool:
 
 def _has_timeout(coroutine: object) -> bool:
     """Returns whether a suspended coroutine, or one that it awaits, is inside an ``asyncio.timeout`` with a deadline.
-    It looks for the ``__aexit__`` that an ``async with`` holds until its block ends."""
+    It looks for the ``__aexit__`` that an ``async with`` holds, followed by its object, until its block ends."""
     import asyncio
 
     exit_method = asyncio.Timeout.__aexit__
     while isinstance(coroutine, CoroutineType):
-        frame = coroutine.cr_frame
-        if frame is not None and frame.f_code is asyncio.wait_for.__code__ and frame.f_locals["timeout"] is not None:
-            return True  # Python 3.11 runs the awaitable in another task, with a timer of its own.
         referents = gc.get_referents(coroutine)
-        timeouts = [
-            referent.__self__
-            for referent in referents
-            if type(referent) is MethodType and referent.__func__ is exit_method
-        ]
-        # Since Python 3.14, the function is held separately, and is followed by its object.
-        timeouts += [following for function, following in pairwise(referents) if function is exit_method]
+        timeouts = [following for function, following in pairwise(referents) if function is exit_method]
         if any(type(referent) is asyncio.Timeout and referent.when() is not None for referent in timeouts):
             return True
         coroutine = coroutine.cr_await

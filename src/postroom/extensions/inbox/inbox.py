@@ -21,7 +21,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from postroom.base.databases.dialect import NOW, Dialect, error_code
 from postroom.base.signals import Drop, Retry
@@ -29,8 +29,6 @@ from postroom.base.wire.headers import SUPERSEDES
 from postroom.base.wire.message import Message
 
 from .cleanup import Execute
-
-T = TypeVar("T")
 
 log = logging.getLogger("postroom")
 
@@ -124,7 +122,7 @@ class SQLInbox(ABC):
         """Raises PostroomError if the table is missing, or the database cannot be reached."""
 
     @abstractmethod
-    def _in_transaction(self, act: Callable[[Execute], T]) -> T:
+    def _in_transaction[T](self, act: Callable[[Execute], T]) -> T:
         """Calls ``act`` in a transaction, which is committed unless it raises."""
 
     @abstractmethod

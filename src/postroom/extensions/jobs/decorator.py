@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import Any, Protocol, Unpack, overload
 
 from msgspec import structs
 
@@ -40,10 +40,6 @@ from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names, docume
 from .observer import ObserverMethods
 from .shared_queue import add_job, assignment_on_shared
 
-P = ParamSpec("P")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
-
 
 class JobOptions(QueueOptions[dict[str, Any]], total=False):
     """The options of ``Queue``, and those of ``assign_queue`` that apply to a function."""
@@ -70,7 +66,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     retry_rules: Mapping[type[Exception], RetryRule] | None
 
 
-class Job(ObserverMethods[R_co], Protocol[P, R_co]):
+class Job[**P, R](ObserverMethods[R], Protocol):
     """A function that is decorated with ``@job``. Calling it runs it at once, in this process.
 
     Functions such as ``find_jobs`` take a job in place of its queue.
@@ -82,7 +78,7 @@ class Job(ObserverMethods[R_co], Protocol[P, R_co]):
     queue: Queue[dict[str, Any]]
     __name__: str
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     def enqueue_many(self, calls: Iterable[Mapping[str, Any] | tuple[Any, ...]], /) -> list[str]: ...
@@ -96,11 +92,11 @@ document_methods(Job)
 
 
 class _JobDecorator(Protocol):
-    def __call__(self, function: Callable[P, R], /) -> Job[P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> Job[P, R]: ...
 
 
 @overload
-def job(function: Callable[P, R], /) -> Job[P, R]: ...
+def job[**P, R](function: Callable[P, R], /) -> Job[P, R]: ...
 @overload
 def job(name: str | None = None, **options: Unpack[JobOptions]) -> _JobDecorator: ...
 def job(name: Any = None, **options: Any) -> Any:

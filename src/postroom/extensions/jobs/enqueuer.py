@@ -2,11 +2,11 @@
 
 from collections.abc import Collection, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypedDict, Unpack
+from inspect import markcoroutinefunction
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypedDict, Unpack
 
 from msgspec import structs
 
-from postroom.base.system.annotations import mark_coroutine_function
 from postroom.base.text.guesses import option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
@@ -14,8 +14,6 @@ from postroom.extend import PublishOptions, Route, asend, in_callers_transaction
 from postroom.extensions.calls.definition import JobDefinition
 
 from .observer import Observer
-
-P = ParamSpec("P")
 
 _ENQUEUER_METHODS: Final = ("enqueue", "aenqueue", "enqueue_many", "aenqueue_many", "with_options")
 _OBSERVER_METHODS: Final = ("status", "astatus", "cancel", "acancel", "output", "result", "aresult")
@@ -40,7 +38,7 @@ class EnqueueOptions(TypedDict, total=False):
     connection: Any
 
 
-class Enqueuer(Generic[P]):
+class Enqueuer[**P]:
     """Enqueues calls of a job or a flow, with certain options of ``queue_json_publish``."""
 
     def __init__(self, definition: JobDefinition, options: PublishOptions) -> None:
@@ -70,7 +68,7 @@ class Enqueuer(Generic[P]):
         send(self._route, [message], self._options)
         return message.id
 
-    @mark_coroutine_function
+    @markcoroutinefunction
     def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
         """Works like ``enqueue``, from async code.
 
@@ -103,7 +101,7 @@ class Enqueuer(Generic[P]):
         send(self._route, messages, self._options)
         return [message.id for message in messages]
 
-    @mark_coroutine_function
+    @markcoroutinefunction
     def aenqueue_many(self, calls: Iterable[Any], /) -> Coroutine[Any, Any, list[str]]:
         """Works like ``enqueue_many``, from async code."""
 
@@ -115,7 +113,7 @@ class Enqueuer(Generic[P]):
 
         return in_callers_transaction(publish, structs.asdict(self._options), f"{self._name}.aenqueue_many")
 
-    def with_options(self, **options: Unpack[EnqueueOptions]) -> "Enqueuer[P]":
+    def with_options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[P]:
         """Returns an object whose ``enqueue``, ``enqueue_many`` and their async forms use these options, as
         in ``send_invite.with_options(delay=60).enqueue(7)``.
 

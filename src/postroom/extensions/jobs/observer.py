@@ -2,48 +2,44 @@
 
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
+from typing import Any, Final, Protocol, overload
 
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.extend import Route, acancel_event, cancel_event, joins_at_call, refuse_async
-
-if TYPE_CHECKING:
-    from postroom.extensions.event_status import JobStatus
-    from postroom.extensions.output_reader import Output
-
-T = TypeVar("T")
-R_co = TypeVar("R_co", covariant=True)
+lazy from postroom.extensions.event_status import JobStatus, aevent_status, event_status
+lazy from postroom.extensions.output_reader import Output
+lazy from postroom.extensions.result_wait import ResultWait
 
 RESULT_TIMEOUT: Final = 30.0
 """Seconds for which ``result`` waits by default."""
 
 
-class ObserverMethods(Protocol[R_co]):
-    """The methods of ``Observer`` on a function that returns ``R_co``."""
+class ObserverMethods[R](Protocol):
+    """The methods of ``Observer`` on a function that returns ``R``."""
 
-    def status(self, job_id: str) -> "JobStatus": ...
+    def status(self, job_id: str) -> JobStatus: ...
 
-    async def astatus(self, job_id: str) -> "JobStatus": ...
+    async def astatus(self, job_id: str) -> JobStatus: ...
 
     def cancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
 
     async def acancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
 
-    def output(self, job_id: str, after: str | None = None) -> "Output": ...
+    def output(self, job_id: str, after: str | None = None) -> Output: ...
 
     @overload
-    def result(
-        self: "ObserverMethods[Coroutine[Any, Any, T]]", job_id: str, timeout: float | timedelta = ...
+    def result[T](
+        self: ObserverMethods[Coroutine[Any, Any, T]], job_id: str, timeout: float | timedelta = ...
     ) -> T: ...
     @overload
-    def result(self, job_id: str, timeout: float | timedelta = ...) -> R_co: ...
+    def result(self, job_id: str, timeout: float | timedelta = ...) -> R: ...
 
     @overload
-    async def aresult(
-        self: "ObserverMethods[Coroutine[Any, Any, T]]", job_id: str, timeout: float | timedelta = ...
+    async def aresult[T](
+        self: ObserverMethods[Coroutine[Any, Any, T]], job_id: str, timeout: float | timedelta = ...
     ) -> T: ...
     @overload
-    async def aresult(self, job_id: str, timeout: float | timedelta = ...) -> R_co: ...
+    async def aresult(self, job_id: str, timeout: float | timedelta = ...) -> R: ...
 
 
 class Observer:
@@ -55,21 +51,17 @@ class Observer:
         self._function = function
         self._name = function.__name__
 
-    def status(self, job_id: str) -> "JobStatus":
+    def status(self, job_id: str) -> JobStatus:
         """Returns a ``JobStatus``, which says where the job is, how far it is, and what became of it.
 
         Args:
             job_id: The id that ``enqueue`` has returned.
         """
-        from postroom.extensions.event_status import event_status
-
         refuse_on_a_loop(f"{self._name}.status", "astatus")
         return event_status(self._route, job_id)
 
-    async def astatus(self, job_id: str) -> "JobStatus":
+    async def astatus(self, job_id: str) -> JobStatus:
         """Returns the status like ``status``, from async code."""
-        from postroom.extensions.event_status import aevent_status
-
         return await aevent_status(self._route, job_id)
 
     def cancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
@@ -107,7 +99,7 @@ class Observer:
         """Cancels like ``cancel``, from async code."""
         return await acancel_event(self._route, job_id, running=running, connection=connection)
 
-    def output(self, job_id: str, after: str | None = None) -> "Output":
+    def output(self, job_id: str, after: str | None = None) -> Output:
         """Returns what the job passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
         loop waits for new chunks, and ends when the job has succeeded. In a test with ``postroom.testing``, it
         runs the jobs instead of waiting.
@@ -122,8 +114,6 @@ class Observer:
             ResultTimeout: After 30 seconds, if there is no such job or its output has expired.
             PostroomError: The job has no ``keep_results``, or ``after`` is no position.
         """
-        from postroom.extensions.output_reader import Output
-
         return Output(self._route, self._function, job_id, after)
 
     def result(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
@@ -144,8 +134,6 @@ class Observer:
                 would wait for its own queue. Also raised if the result was too large to keep, or does not fit the
                 annotation.
         """
-        from postroom.extensions.result_wait import ResultWait
-
         refuse_on_a_loop(f"{self._name}.result", "aresult")
         return ResultWait(self._route, self._function, job_id, timeout).wait()
 
@@ -153,6 +141,4 @@ class Observer:
     async def aresult(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Works like ``result``, from async code. It occupies no thread between its queries. Cancel it to stop
         waiting, which does not cancel the job."""
-        from postroom.extensions.result_wait import ResultWait
-
         return await ResultWait(self._route, self._function, job_id, timeout).wait_async()

@@ -135,7 +135,7 @@ def _refuse_unless_called_directly() -> None:
         ) from None
 
 
-def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
+def _writer_for(attempt: Attempt, is_flow: bool) -> OutputWriter:
     event = attempt.messages[0]
     if not is_flow and h.STEP in event.headers:
         step = step_key_in(event)

@@ -1,7 +1,7 @@
 """Stores values that belong to no event in the table ``results``, such as the audit log and pauses."""
 
 import math
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -11,8 +11,6 @@ from postroom.extend import ResultsTable
 from .results import END_OF_TIME, MAX_RETENTION, READ, WRITE, Results
 from .states import ResultState
 
-T = TypeVar("T")
-
 _LATEST: Final = f"""
 SELECT body FROM results WHERE queue = %s AND step = '' AND state = {ResultState.DONE:d} AND at < %s
 AND %s IN ('', source) ORDER BY at DESC LIMIT %s
@@ -20,7 +18,7 @@ AND %s IN ('', source) ORDER BY at DESC LIMIT %s
 _REPLACE: Final = "UPDATE results SET body = %s WHERE queue = %s AND event = %s AND body = %s"
 
 
-class Documents(Generic[T]):
+class Documents[T]:
     """A collection of values of ``value_type``, by key. Its rows have a name that no queue can have."""
 
     def __init__(self, table: ResultsTable, name: str, value_type: type[T]) -> None:

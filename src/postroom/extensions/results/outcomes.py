@@ -288,5 +288,5 @@ def declared_result_type(function: Callable[..., Any] | None) -> ValueType:
         return ANY
     try:
         return result_type(function)
-    except (NameError, DeclarationError):
+    except NameError, DeclarationError:
         return ANY

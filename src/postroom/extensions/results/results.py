@@ -88,7 +88,7 @@ class Results:
         self._queue = queue
 
     @classmethod
-    def of(cls, rows: "Results") -> Self:
+    def of(cls, rows: Results) -> Self:
         """Returns a store of this class for the same table and queue."""
         return cls(rows.table, rows._queue)
 
@@ -173,7 +173,7 @@ class Results:
     def has_any(self) -> bool:
         return bool(self._select("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
 
-    def copy_to(self, destination: "Results") -> Iterator[str]:
+    def copy_to(self, destination: Results) -> Iterator[str]:
         """Copies the queue's rows to another table, and yields the ids of their events. Existing rows are kept."""
         event = ""
         while rows := self._select(_NEXT_EVENT, self._queue, event):

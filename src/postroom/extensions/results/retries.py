@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from postroom.base.policy.retry import backoff
 from postroom.base.signals import Retry
@@ -10,8 +10,6 @@ from postroom.errors import BrokerError
 from postroom.extend import ResultsTable, ValueRefused, running
 
 from .results import fenced, results
-
-T = TypeVar("T")
 
 RETRY_TIMEOUT: Final = 60.0
 """Seconds after which the handler gives up, and its event goes back to the queue."""
@@ -21,7 +19,7 @@ MAX_BACKOFF: Final = 1.0
 _NO_JITTER: Final = 1.0
 
 
-def retry_while_unavailable(operation: Callable[[], T]) -> T:
+def retry_while_unavailable[T](operation: Callable[[], T]) -> T:
     """Calls an operation until it raises no BrokerError, and returns its result. Each retry restarts the attempt's
     time limit. Raises Retry after ``RETRY_TIMEOUT`` or a permanent error. ValueRefused is raised at once."""
     deadline = time.monotonic() + RETRY_TIMEOUT

@@ -1,5 +1,6 @@
 """``Schedules``, with which a program manages named schedules at run time."""
 
+import builtins
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -181,7 +182,7 @@ class Schedules:
         """Does what ``get`` does, from async code."""
         return await current().workers.call_in_thread(partial(self.get, name))
 
-    def preview(self, every: Every, count: int = 5) -> list[datetime]:
+    def preview(self, every: Every, count: int = 5) -> builtins.list[datetime]:
         """Returns the next times of ``every`` in UTC, at most 100. It stores nothing and does not block.
 
         Raises:
@@ -193,11 +194,13 @@ class Schedules:
 
     async def alist(
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None
-    ) -> list[ScheduleInfo]:
+    ) -> builtins.list[ScheduleInfo]:
         """Does what ``list`` does, from async code."""
         return await current().workers.call_in_thread(partial(self.list, prefix, after=after, limit=limit))
 
-    def list(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> list[ScheduleInfo]:
+    def list(
+        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+    ) -> builtins.list[ScheduleInfo]:
         """Returns the schedules whose names begin with ``prefix``, ordered by name.
 
         Args:

@@ -131,5 +131,5 @@ def _take_snapshot(plan: DeploymentPlan, app: str, environment: Mapping[str, str
                 check=True,
             )
             return msgspec.json.decode(result.read_bytes(), type=Snapshot)
-        except (subprocess.SubprocessError, FileNotFoundError):
+        except subprocess.SubprocessError, FileNotFoundError:
             return Snapshot()

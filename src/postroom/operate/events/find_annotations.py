@@ -89,7 +89,7 @@ def convert_value(error_prefix: str, path: str, value: Any, annotations: list[An
     for annotation in annotations:
         try:
             value_type = ValueType(annotation)
-        except (DeclarationError, TypeError):  # Only the class around this field can decode it.
+        except DeclarationError, TypeError:  # Only the class around this field can decode it.
             value_type = None
         if value_type is None or value_type.has_secrets or annotation is Any or value is None:
             conversions.append(value)

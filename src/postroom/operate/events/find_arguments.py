@@ -121,7 +121,7 @@ class ArgumentFilter:
                 payload = self._queue.decode(Message(hit.id, body, hit.headers, 0.0))
             else:
                 payload = self._queue.codec.decode(body)
-        except (BadBody, NeedsNewerCode):
+        except BadBody, NeedsNewerCode:
             return _MISSING
         if self._single_parameter is not None:
             return {self._single_parameter: payload}
@@ -171,7 +171,7 @@ def _validate_values(error_prefix: str, values: object) -> None:
 def _as_json(value: Any) -> Any:
     try:
         return parse(to_json(value))
-    except (BadBody, TypeError, ValueError, OverflowError, RecursionError):
+    except BadBody, TypeError, ValueError, OverflowError, RecursionError:
         return value
 
 

@@ -66,13 +66,13 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
         timed: Among how many items these are the slowest.
     """
 
-    parts: "tuple[FlowStep, ...]" = ()
+    parts: tuple[FlowStep, ...] = ()
     timing: ItemTime | None = None
-    slowest: "tuple[FlowStep, ...]" = ()
+    slowest: tuple[FlowStep, ...] = ()
     timed: int = 0
 
     @property
-    def listed_parts(self) -> "list[FlowStep]":
+    def listed_parts(self) -> list[FlowStep]:
         """Its ``parts``, followed by those of its slowest items that they lack."""
         return [*self.parts, *(part for part in self.slowest if part not in self.parts)]
 
@@ -88,7 +88,7 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
             return f"last to end: {self._name_item(max(self.parts, key=lambda part: part.at))}"
         return ""
 
-    def _name_item(self, item: "FlowStep") -> str:
+    def _name_item(self, item: FlowStep) -> str:
         """Returns an item's name, with its number if other items call the same function."""
         if item.item_id and sum(part.name == item.name for part in self.parts) > 1:
             return f"{safe(item.name)} (item {item.item_id.removeprefix(self.item_id)})"

@@ -88,7 +88,7 @@ def _parse_bound(name: str, text: str, now: float) -> float:
         else:
             timestamp = parse_time(subject, text).timestamp()
         return _local_datetime(timestamp).timestamp()  # This refuses a time beyond the calendar.
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise InvalidTimeRange(f"{subject} is not a valid time: {_ADVICE}") from None
 
 

@@ -24,7 +24,7 @@ def describe_closure(closure: Closure | None) -> str:
     return f"{subject} is held for another {format_duration(closure.seconds)}"
 
 
-def hit_phase(hit: "SearchHit") -> Phase:
+def hit_phase(hit: SearchHit) -> Phase:
     """Returns the phase that is displayed for a hit, and by which filters select it."""
     if hit.is_cancelled:
         return Phase.CANCELLED

@@ -104,7 +104,7 @@ def _reports_failure(body: str) -> bool:
     """Returns whether the body is a JSON object whose ``ok`` is false, as Slack's Web API sends with status 200."""
     try:
         answer = json.loads(body)
-    except (ValueError, RecursionError):  # It may have been truncated at MAX_RESPONSE_SIZE.
+    except ValueError, RecursionError:  # It may have been truncated at MAX_RESPONSE_SIZE.
         return bool(re.match(r'\{[^{]*"ok"\s*:\s*false', body))
     return isinstance(answer, dict) and answer.get("ok") is False
 
@@ -131,7 +131,7 @@ def _send_mail(url_parts: SplitResult, message: AlertMessage) -> Receipt:
         sender, fallback = _choose_senders(url_parts)
         try:
             refused_recipients = client.send_message(_build_mail(message, sender, recipients))
-        except (SMTPSenderRefused, SMTPRecipientsRefused, SMTPDataError):
+        except SMTPSenderRefused, SMTPRecipientsRefused, SMTPDataError:
             if fallback is None or client.sock is None:
                 raise
             refused_recipients = client.send_message(_build_mail(message, fallback, recipients))
@@ -142,7 +142,7 @@ def _send_mail(url_parts: SplitResult, message: AlertMessage) -> Receipt:
     return Receipt(accepted=True, answer=f"answered {client.reply_to_data}")
 
 
-def _connect_to_mail_server(url_parts: SplitResult, tls_context: ssl.SSLContext) -> "_MailClient":
+def _connect_to_mail_server(url_parts: SplitResult, tls_context: ssl.SSLContext) -> _MailClient:
     host = url_parts.hostname or ""
     port = url_parts.port or 0
     if url_parts.scheme == "smtps":

@@ -33,7 +33,7 @@ class Amount(Struct, frozen=True, gc=False):
     def is_unknown(self) -> bool:
         return self.has_gaps and not self.most
 
-    def combine(self, other: "Amount", function: Callable[[Iterable[float]], float]) -> "Amount":
+    def combine(self, other: Amount, function: Callable[[Iterable[float]], float]) -> Amount:
         least = function((self.least, other.least))
         most = function((self.most, other.most))
         return Amount(least, most, has_gaps=self.has_gaps or other.has_gaps)
@@ -60,7 +60,7 @@ class QueueCost(Struct, frozen=True, gc=False):
     cpu: Amount = Amount()
     memory: Amount = Amount()
 
-    def __add__(self, other: "QueueCost") -> "QueueCost":
+    def __add__(self, other: QueueCost) -> QueueCost:
         return QueueCost(
             self.time.combine(other.time, sum),
             self.cpu.combine(other.cpu, sum),
@@ -120,7 +120,7 @@ class CostReader:
                 totals[queue] += cost
         return totals
 
-    def _add(self, entry: "DecodedEntry[_CostRecord]") -> None:
+    def _add(self, entry: DecodedEntry[_CostRecord]) -> None:
         record = entry.value
         bucket = self._buckets.at(record.at)
         for queue, counts in record.queues.items():

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
@@ -15,8 +15,6 @@ SCRAPE_TIMEOUT: Final = 8.0
 """Seconds in which a scrape is answered. Prometheus waits for 10 by default."""
 MAX_AGE: Final = 90.0
 """Seconds for which the previous metrics are served while the broker answers, but slowly."""
-
-T = TypeVar("T")
 
 
 class Exporter:
@@ -47,7 +45,7 @@ class Exporter:
         return incomplete_text(up=is_up, outboxes=outboxes.result() if _has_succeeded(outboxes) else [])
 
 
-class _SharedCall(Generic[T]):
+class _SharedCall[T]:
     """Calls a blocking function on a daemon thread, never twice at the same time."""
 
     def __init__(self, function: Callable[[], T]) -> None:
@@ -72,5 +70,5 @@ class _SharedCall(Generic[T]):
         self._finished_at = time.monotonic()
 
 
-def _has_succeeded(call: asyncio.Future[T]) -> bool:
+def _has_succeeded[T](call: asyncio.Future[T]) -> bool:
     return call.done() and call.exception() is None

@@ -106,13 +106,13 @@ class Interval(AttemptCounts):
         return interval
 
     @classmethod
-    def combined(cls, parts: Iterable["Interval"]) -> Self:
+    def combined(cls, parts: Iterable[Interval]) -> Self:
         total = cls()
         for part in parts:
             total.add(part)
         return total
 
-    def add(self, other: "Interval") -> None:
+    def add(self, other: Interval) -> None:
         self.add_outcomes(other)
         self.starts += other.starts
         self.waited += other.waited
@@ -311,7 +311,7 @@ class MetricsReader:
             releases = follower.summary.releases.get(queue, [])
             return [copy(release) for release in releases if release.latest > time.time() - period.seconds]
 
-    def _get_follower(self, period: Period) -> "_MetricsFollower":
+    def _get_follower(self, period: Period) -> _MetricsFollower:
         if period.seconds < WEEK:
             return self._follower
         with self._lock:
@@ -321,7 +321,7 @@ class MetricsReader:
         self._wait_for(self._week_follower, WEEK_TIMEOUT)
         return self._week_follower
 
-    def _wait_for(self, follower: "_MetricsFollower", seconds: float) -> bool:
+    def _wait_for(self, follower: _MetricsFollower, seconds: float) -> bool:
         deadline = time.monotonic() + seconds
         while not follower.has_caught_up:
             if self.problem or time.monotonic() > deadline:

@@ -3,7 +3,7 @@
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -12,8 +12,6 @@ QUARTER_HOUR: Final = 900
 HOUR: Final = 3600
 DAY: Final = 86400
 WEEK: Final = 7 * DAY
-
-V = TypeVar("V")
 
 
 class Period(Struct, frozen=True):
@@ -42,7 +40,7 @@ PERIODS: Final = {
 }
 
 
-class TimeBuckets(Generic[V]):
+class TimeBuckets[V]:
     """Holds a value for each queue in each time bucket of the latest ``period`` seconds. ``factory`` returns the
     initial value, as for a ``defaultdict``."""
 

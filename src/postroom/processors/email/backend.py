@@ -99,7 +99,7 @@ class EmailBackend(BaseEmailBackend):
                 return len(mails)
         try:
             publish(mails, outbox=False)
-        except (PostroomError, DatabaseError):
+        except PostroomError, DatabaseError:
             return 0
         return len(mails)
 

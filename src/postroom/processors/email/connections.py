@@ -60,7 +60,7 @@ class NoReply(smtplib.SMTPException):
     """The server has received a whole mail, but has neither accepted nor refused it."""
 
 
-def create_connection(mailer: str) -> "Connection":
+def create_connection(mailer: str) -> Connection:
     """Returns a connection for the mailer, which is not open yet."""
     backend = create_backend(mailer)
     if is_plain_smtp(type(backend)):

@@ -169,7 +169,7 @@ def read_event(data: BufferedReader) -> dict[str, Any]:
     if len(content) <= MAX_BYTES and not content.lstrip().startswith(b"{"):
         try:
             content = zlib.decompressobj().decompress(b64decode(content), MAX_BYTES + 1)
-        except (ValueError, zlib.error):
+        except ValueError, zlib.error:
             raise ValueError("an event is a JSON object") from None
     if len(content) > MAX_BYTES:
         raise EnvelopeRefused(413, f"an event may have {MAX_BYTES} bytes")

@@ -3,7 +3,7 @@
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from . import normalize
 from .queues import Frame, Report
@@ -19,8 +19,6 @@ from .sentry_event import (
     level_of,
     message_of,
 )
-
-T = TypeVar("T")
 
 DEFAULT_FINGERPRINT = "{{ default }}"
 """The placeholder in a Sentry fingerprint that stands for the default grouping."""
@@ -72,7 +70,7 @@ def kind_of_report(report: Report, *, mask: bool = True) -> str:
     return digest(_with_causes(raised), report.level)
 
 
-def innermost(frames: Sequence[T], in_app: Callable[[T], bool]) -> T | None:
+def innermost[T](frames: Sequence[T], in_app: Callable[[T], bool]) -> T | None:
     """Returns the innermost frame of the application's own code, or else the innermost frame of all. Returns None if
     there are no frames."""
     return next(filter(in_app, reversed(frames)), frames[-1] if frames else None)

@@ -30,7 +30,7 @@ class QueueTransport(Transport):
         super().__init__(options)
         _add_event_processor()
 
-    def capture_envelope(self, envelope: "Envelope") -> None:
+    def capture_envelope(self, envelope: Envelope) -> None:
         try:
             event = envelope.get_event()
             if event is not None:

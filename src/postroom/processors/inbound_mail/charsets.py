@@ -49,7 +49,7 @@ def decode_text(content: bytes, charset: str) -> str:
     for attempt in (codec, "utf-8") if codec in _TRIED_BEFORE_UTF8 else ("utf-8", codec):
         try:
             return sanitize(content.decode(attempt))
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             continue
     if codec == "euc_jp":
         return sanitize(_decode_euc_jp(content))
@@ -101,7 +101,7 @@ def _decode_euc_jp(content: bytes) -> str:
     return re.sub(rb"\x8e([\xa1-\xdf])|[\xa1-\xfe]{2}", _to_shift_jis, content).decode("cp932", "replace")
 
 
-def _to_shift_jis(match: "re.Match[bytes]") -> bytes:
+def _to_shift_jis(match: re.Match[bytes]) -> bytes:
     """Returns the Shift JIS bytes of one matched character of ISO-2022-JP or EUC-JP."""
     if match[0][0] == 0x8E:  # the prefix of a half-width katakana, whose second byte is the same in Shift JIS
         return match[0][1:]

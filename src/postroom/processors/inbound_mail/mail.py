@@ -93,7 +93,7 @@ def read_mail(mail: MimePart) -> ReceivedMail:
     )
 
 
-def sender_address(headers: "Message[str, str]") -> str:
+def sender_address(headers: Message[str, str]) -> str:
     """Returns the address in the From header, in lower case.
 
     Returns "" if the header is missing, repeated or in a rare form, such as with comments. The mail server might read

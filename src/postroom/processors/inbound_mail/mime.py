@@ -37,9 +37,9 @@ class TooComplex(Exception):
 class MimePart:
     """A mail or one of its MIME parts. One with ``parts`` has no content of its own."""
 
-    headers: "Message[str, str]"
+    headers: Message[str, str]
     body: bytes = b""
-    parts: list["MimePart"] = field(default_factory=list)
+    parts: list[MimePart] = field(default_factory=list)
 
     @property
     def type(self) -> str:
@@ -49,7 +49,7 @@ class MimePart:
             return "text/plain"  # a multipart without parts is read as text
         return content_type if _TYPE.fullmatch(content_type) else "application/octet-stream"
 
-    def leaves(self) -> Iterator["MimePart"]:
+    def leaves(self) -> Iterator[MimePart]:
         """Yields the parts at any depth that have no subparts, in order."""
         if not self.parts:
             yield self
@@ -61,7 +61,7 @@ class MimePart:
         malformed."""
         try:
             value = self.headers.get_param(name, "", header)
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return ""
         if isinstance(value, tuple):  # RFC 2231: charset, language, value
             charset, _, quoted = value
@@ -113,7 +113,7 @@ def _parse(data: bytes, depth: int, numbers: Iterator[int], charset: str) -> Mim
     return part
 
 
-def read_headers(head: bytes, charset: str = "") -> "Message[str, str]":
+def read_headers(head: bytes, charset: str = "") -> Message[str, str]:
     """Parses a block of headers. ``charset`` is that of the body, which some clients also use in headers without
     declaring it."""
     headers: Message[str, str] = Message()
@@ -159,7 +159,7 @@ def decode_encoded_words(value: str) -> str:
     value = value[:MAX_HEADER_LENGTH]
     try:
         words = decode_header(value)
-    except (HeaderParseError, ValueError):
+    except HeaderParseError, ValueError:
         return one_line(sanitize(value))
     return one_line("".join(_decode_word(word, charset) for word, charset in words))
 

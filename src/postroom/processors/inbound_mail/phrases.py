@@ -187,7 +187,7 @@ def _separator_title(line: str) -> str:
     return title if start >= 3 and len(line) - start - len(title) >= 3 else ""
 
 
-def _is_message_title(title: str, what: "re.Pattern[str]") -> bool:
+def _is_message_title(title: str, what: re.Pattern[str]) -> bool:
     return (
         len(title) < 60
         and len(re.split(r" |\d", title)) < 5

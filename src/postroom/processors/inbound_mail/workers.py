@@ -123,7 +123,7 @@ def _find_user(target: addresses.Target) -> Any:
     return on_primary(get_user_model()._default_manager).filter(pk=target.user).first()
 
 
-def is_automatic(envelope_sender: str, headers: "Message[str, str]") -> bool:
+def is_automatic(envelope_sender: str, headers: Message[str, str]) -> bool:
     """Returns whether the mail was sent automatically, such as an out-of-office reply. Treating those as replies
     could start an endless loop of notifications and automatic replies."""
     return (
@@ -134,19 +134,19 @@ def is_automatic(envelope_sender: str, headers: "Message[str, str]") -> bool:
     )
 
 
-def _keyword(headers: "Message[str, str]", name: str) -> str:
+def _keyword(headers: Message[str, str], name: str) -> str:
     """Returns a header's value in lower case, without its comments and parameters (RFC 3834)."""
     return re.sub(r"\(.*\)", "", headers.get(name, "")).partition(";")[0].strip().lower()
 
 
-def is_from(user: Any, headers: "Message[str, str]") -> bool:
+def is_from(user: Any, headers: Message[str, str]) -> bool:
     """Returns whether the user is active, the From header has the user's address, and no check suggests a
     forgery."""
     address = email_of(user)
     return user.is_active and address != "" and sender_address(headers) == address and not may_be_forged(headers)
 
 
-def may_be_forged(headers: "Message[str, str]") -> bool:
+def may_be_forged(headers: Message[str, str]) -> bool:
     """Returns whether a server's Authentication-Results say that DMARC failed, or that SPF failed and DMARC did not
     pass. A forwarded mail fails SPF, but its signature lets it pass DMARC.
 

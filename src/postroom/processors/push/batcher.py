@@ -4,19 +4,16 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 from django.db import Error, close_old_connections
-
-A = TypeVar("A")
-R = TypeVar("R")
 
 BUSY_EVENTS: Final = 100
 BUSY_DELAY: Final = 0.1
 """While more events are in progress, a batch is collected for so many seconds, because queries cost much CPU time."""
 
-BatchFunction = Callable[[list[A]], Sequence[R]]
+type BatchFunction[A, R] = Callable[[list[A]], Sequence[R]]
 """A synchronous function that returns a result for each of its arguments."""
 
 
@@ -43,7 +40,7 @@ class Batcher:
             if not self._users:
                 self._task.cancel()
 
-    async def call(self, function: BatchFunction[A, R], argument: A) -> R:
+    async def call[A, R](self, function: BatchFunction[A, R], argument: A) -> R:
         """Returns the function's result for this argument. Raises what the function raises for the batch."""
         future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self._waiting[function][future] = argument
@@ -59,7 +56,7 @@ class Batcher:
                 await _run_batch(function, self._waiting.pop(function))
 
 
-async def _run_batch(function: BatchFunction[A, R], batch: dict[asyncio.Future[R], A]) -> None:
+async def _run_batch[A, R](function: BatchFunction[A, R], batch: dict[asyncio.Future[R], A]) -> None:
     try:
         results = await sync_to_async(_call)(function, list(batch.values()))
     except Exception as error:  # noqa: BLE001 - The events of the batch raise it.
@@ -72,7 +69,7 @@ async def _run_batch(function: BatchFunction[A, R], batch: dict[asyncio.Future[R
             future.set_result(result)
 
 
-def _call(function: BatchFunction[A, R], arguments: list[A]) -> Sequence[R]:
+def _call[A, R](function: BatchFunction[A, R], arguments: list[A]) -> Sequence[R]:
     try:
         return function(arguments)
     except Error:

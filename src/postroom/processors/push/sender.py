@@ -87,7 +87,7 @@ def _delete_devices(gone: list[tuple[int, float]]) -> list[None]:
     return [None] * len(gone)
 
 
-def _create_services() -> "Services":
+def _create_services() -> Services:
     """Creates the push clients. They are imported late, because they are slow to import and most processes never
     send. Raises ImproperlyConfigured if their packages are missing."""
     try:

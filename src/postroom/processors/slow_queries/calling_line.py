@@ -49,7 +49,7 @@ def _record_awaiting_line(query: MeasuredQuery, call_id: object) -> None:
             return
 
 
-def _line_that_awaits(task: "asyncio.Task[Any]", call_id: object) -> str:
+def _line_that_awaits(task: asyncio.Task[Any], call_id: object) -> str:
     """Follows what the task awaits, and returns the application's last line on the way to the call, or ""."""
     pending: list[tuple[Any, str]] = [(task, "")]
     visited_ids = set()  # Tasks may await each other.

@@ -7,7 +7,7 @@ from typing import Any
 from .api import TaskContext, TaskResult
 
 
-def arguments_for_call(result: "TaskResult[Any, Any]") -> tuple[Sequence[Any], dict[str, Any]]:
+def arguments_for_call(result: TaskResult[Any, Any]) -> tuple[Sequence[Any], dict[str, Any]]:
     """Returns the positional arguments, after the context if the task takes one, and the keywords."""
     args = _copy_json(result.args) if result.args else []
     kwargs = _copy_json(result.kwargs) if result.kwargs else {}

@@ -4,18 +4,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from asgiref.current_thread_executor import CurrentThreadExecutor
 from asgiref.sync import AsyncToSync, async_to_sync
-
-T = TypeVar("T")
 
 WAKE_INTERVAL: Final = 0.25
 """Seconds after which the waiting thread notices an interruption."""
 
 
-def call_cancellably(function: Callable[[], Awaitable[T]]) -> T:
+def call_cancellably[T](function: Callable[[], Awaitable[T]]) -> T:
     """Calls ``function`` through ``async_to_sync``. If this thread is interrupted, as by a timeout, it cancels the
     coroutine and waits for its end. ``async_to_sync`` alone would leave it running on its own thread."""
     started: Future[tuple[asyncio.Task[Any], CurrentThreadExecutor]] = Future()

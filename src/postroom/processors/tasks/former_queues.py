@@ -17,7 +17,7 @@ from .results import import_task
 log = logging.getLogger(__name__)
 
 
-def forward_calls(broker: Broker) -> Generator[None, None, None]:
+def forward_calls(broker: Broker) -> Generator[None]:
     """Moves the calls that are due to their task's shared queue, one batch in each step, and warns about those that
     cannot be moved. Raises BrokerError and PublishError."""
     # The tasks suggest names, because RabbitMQ cannot always list its queues.
@@ -48,7 +48,7 @@ def _shared_queue_of(path: str) -> str | None:
     return None
 
 
-def _forward_queue(broker: Broker, name: str, target: str) -> Generator[None, None, None]:
+def _forward_queue(broker: Broker, name: str, target: str) -> Generator[None]:
     while count := forward_events(broker, name, target):
         log.info("forwarded %d of the calls in %r to %r, because their task has no queue now", count, name, target)
         yield

@@ -24,7 +24,7 @@ ENDS = "This worker ends with status 1"
 LOOK = 0.1  # instead of 10 s: so a minute takes 0.6 s
 
 
-def hurried(stage: Stage, *words: str, url: str | None = None, notify: str = "") -> "subprocess.Popen[bytes]":
+def hurried(stage: Stage, *words: str, url: str | None = None, notify: str = "") -> subprocess.Popen[bytes]:
     """A consumer of ``plain`` that looks often."""
     environment = {"POSTROOM_BROKER": url or stage.url, "NOTIFY_SOCKET": notify, "WATCHDOG_USEC": "60000"}
     arguments = (*words, "process_queue", "--app", "tests.apps.shapes", "--queue", "plain")

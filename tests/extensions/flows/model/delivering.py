@@ -111,7 +111,7 @@ class PassiveSession(MemorySession):
 class WatchedSession(PassiveSession):
     """The session of a ``WatchedConsumer``."""
 
-    consumer: "WatchedConsumer"
+    consumer: WatchedConsumer
 
     async def receive(self, offer):
         self._broker.sessions.append(self)

@@ -189,7 +189,7 @@ class Call:
             self.cancel(node, position)
         try:
             return self.perform(node, position, outcome)
-        except (Blocked, Failure):
+        except Blocked, Failure:
             self.check_refused()
             raise
 

@@ -79,7 +79,7 @@ class Journal:
     Broken promises are collected in ``violations``, because Postroom would treat an exception as a failed step.
     """
 
-    current: "Journal"
+    current: Journal
 
     def __init__(self, tick):
         self.tick = tick

@@ -55,7 +55,7 @@ class Parallel(Node):
 class Children(Node):
     """Runs these programs as child flows."""
 
-    programs: "tuple[Program, ...]"
+    programs: tuple[Program, ...]
 
 
 class Sleep(Node):

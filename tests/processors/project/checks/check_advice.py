@@ -256,7 +256,7 @@ def test_advice_can_be_followed_and_takes_effect(api, caplog):
         caplog.clear()
         try:
             before = load(declare, project)
-        except (DeclarationError, InvalidTask):
+        except DeclarationError, InvalidTask:
             assert options, "Every API accepts a queue without options."
             continue
         known_warnings = len(caplog.messages)

@@ -35,7 +35,7 @@ def fail() -> None:
 
 
 @task(takes_context=True)
-def fail_once(context: "TaskContext[Any, Any]", how: str = "raise") -> str:
+def fail_once(context: "TaskContext[Any, Any]", how: str = "raise") -> str:  # noqa: UP037
     attempts.append(context.attempt)
     if context.attempt == 1 and how == "die":
         os.kill(os.getpid(), signal.SIGKILL)
@@ -97,7 +97,7 @@ def no_task() -> None:
     raise AssertionError("this is no task, so it never runs")
 
 
-def fail_with(context: "TaskContext[Any, Any]", error: str) -> None:
+def fail_with(context: "TaskContext[Any, Any]", error: str) -> None:  # noqa: UP037
     attempts.append(context.attempt)
     raise {"value": ValueError, "key": KeyError, "connection": ConnectionError}[error]("not today")
 

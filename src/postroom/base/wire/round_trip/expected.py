@@ -29,12 +29,12 @@ class ExpectedType:
                 return cls
         return None
 
-    def child(self, step: str | int) -> "ExpectedType":
+    def child(self, step: str | int) -> ExpectedType:
         """Returns what is expected at a key of a mapping, or at a position of a collection."""
         return self.named_children.get(step) or self.items
 
     @cached_property
-    def named_children(self) -> "dict[str | int, ExpectedType]":
+    def named_children(self) -> dict[str | int, ExpectedType]:
         """The fields of a TypedDict, and the positions of a tuple of fixed length."""
         annotations: dict[str | int, list[Any]] = {}
         for member in self.members:
@@ -43,7 +43,7 @@ class ExpectedType:
         return {step: ExpectedType(*step_annotations) for step, step_annotations in annotations.items()}
 
     @cached_property
-    def items(self) -> "ExpectedType":
+    def items(self) -> ExpectedType:
         """The items of a collection, and the values of a mapping."""
         annotations: list[Any] = []
         for member in self.members:
@@ -54,7 +54,7 @@ class ExpectedType:
         return ExpectedType(*annotations)
 
     @cached_property
-    def keys(self) -> "ExpectedType":
+    def keys(self) -> ExpectedType:
         """The keys of a mapping."""
         annotations: list[Any] = []
         for member in filter(_is_mapping, self.members):
@@ -62,7 +62,7 @@ class ExpectedType:
         return ExpectedType(*annotations)
 
     @cached_property
-    def key_list(self) -> "ExpectedType":
+    def key_list(self) -> ExpectedType:
         """A list of the keys of a mapping."""
         return ExpectedType(*(GenericAlias(list, member) for member in self.keys.members))
 
@@ -83,7 +83,7 @@ class ExpectedType:
                 return True
         return False
 
-    def _descend(self) -> Iterator["ExpectedType"]:
+    def _descend(self) -> Iterator[ExpectedType]:
         """Yields this type, and each type that is nested in it at any depth."""
         places = [self]
         annotations_by_id = {}

@@ -131,7 +131,7 @@ def _note_scalars(
     if name in ("datetime", "time") and (is_same_class or is_changed):
         zones = {id(value.tzinfo): value.tzinfo for value in sent}.values()
         zone_names = list(map(_zone_name, zones))
-        if any(zone_names) and (is_changed or any(map(_has_lost_its_zone, sent, arriving))):
+        if any(zone_names) and (is_changed or any(map(_has_lost_its_zone, sent, arriving, strict=False))):
             return f"{name} {_common(zone_names)}"
     return name if is_changed else None
 
@@ -156,7 +156,7 @@ def _are_scalars_restored(
             return False
         try:
             arriving = read_scalars(arriving, note)
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             return False
     return type(sent[0]) is type(arriving[0]) and sent == arriving
 
@@ -267,7 +267,7 @@ def _all_parts(sent: list[Any], arriving: list[Any]) -> _Columns | None:
 
 def _parts_by_step(sent: list[Any], arriving: list[Any]) -> Mapping[str | int, _Columns]:
     by_step: dict[str | int, _Columns] = defaultdict(lambda: ([], []))
-    for paired_parts in map(_paired_parts, sent, arriving):
+    for paired_parts in map(_paired_parts, sent, arriving, strict=False):
         for step, (sent_part, arriving_part) in paired_parts.items():
             by_step[step][0].append(sent_part)
             by_step[step][1].append(arriving_part)
@@ -358,7 +358,7 @@ def _data_at(value: Any, data: Any, step: str | int) -> Any:
         return data
     try:
         return data[step if type(value) in (dict, list) else json_key(value, data, step)]
-    except (LookupError, TypeError):  # A serializer has written the value in its own way.
+    except LookupError, TypeError:  # A serializer has written the value in its own way.
         return None
 
 
@@ -369,7 +369,7 @@ def _restore_scalar(value: Any, data: Any, note: str, expected: ExpectedType) ->
             enums = [cls for cls in expected.classes if issubclass(cls, Enum) and cls.__name__ == detail]
             return enums[0](data) if enums else value
         restored = read_scalar(data, note)
-    except (msgspec.ValidationError, ValueError, TypeError):
+    except msgspec.ValidationError, ValueError, TypeError:
         return value
     is_allowed = expected.is_open or expected.member_for(restored) is not None or type(restored) is type(value)
     return restored if is_allowed else value
@@ -421,7 +421,7 @@ def with_parts(value: Any, parts: Mapping[Any, Any]) -> Any:
     place."""
     if isinstance(value, tuple):
         steps = getattr(value, "_fields", range(len(value)))
-        items = map(parts.get, steps, value)
+        items = map(parts.get, steps, value, strict=False)
         return getattr(value, "_make", tuple)(items)
     keys: Sequence[Any] = list(value) if isinstance(value, dict) else ()
     for step, part in parts.items():

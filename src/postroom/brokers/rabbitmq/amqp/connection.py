@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from pika import frame, spec
 
@@ -12,8 +12,6 @@ from postroom.errors import BrokerError
 from . import frames
 from .frames import MAX_FRAME_SIZE, ChannelReceiver, Decoder, SocketTransport, ignore
 from .names import Names
-
-T = TypeVar("T")
 
 MAX_CHANNELS: Final = 65_535  # the broker may lower it
 REPLY_TIMEOUT: Final = 10.0  # for each request to the broker
@@ -109,7 +107,7 @@ class AMQPConnection:
         """The size limit for a message's properties. RabbitMQ closes the connection if they exceed one frame."""
         return self.max_frame - frames.PROPERTIES_OVERHEAD
 
-    async def channel(self, call_timeout: float = REPLY_TIMEOUT) -> "Channel":
+    async def channel(self, call_timeout: float = REPLY_TIMEOUT) -> Channel:
         """Opens a channel. If ``channel_max`` is reached, waits until another one is closed. Raises BrokerError."""
         spare, self._spare = self._spare, None
         if spare is not None and spare.open and not self.closing:
@@ -132,7 +130,7 @@ class AMQPConnection:
         await channel.ask(spec.Channel.Open(), "channel.open")
         return channel
 
-    async def put_back(self, channel: "Channel") -> None:
+    async def put_back(self, channel: Channel) -> None:
         """Keeps a channel without consumers or settings for the next call of ``channel``, or closes it."""
         if channel.open and self._spare is None and not self._free_channels.locked():
             self._spare = channel
@@ -164,7 +162,7 @@ class AMQPConnection:
         await self.put_back(channel)
         return counts
 
-    async def unless_blocked(self, work: Coroutine[Any, Any, T]) -> T:
+    async def unless_blocked[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Returns the result of ``work``. If the connection is blocked first, cancels it and raises AlarmError."""
         task = asyncio.ensure_future(work)
         try:
@@ -208,7 +206,7 @@ class AMQPConnection:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def release(self, channel: "Channel") -> None:
+    def release(self, channel: Channel) -> None:
         """Frees the number of a channel that both sides have closed."""
         if self._channels.get(channel.number) is channel:
             del self._channels[channel.number]

@@ -87,7 +87,7 @@ class SocketTransport:
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, sock: socket.socket, decoder: "Decoder", lost: Callable[[str], None]
+        self, loop: asyncio.AbstractEventLoop, sock: socket.socket, decoder: Decoder, lost: Callable[[str], None]
     ) -> None:
         self._loop = loop
         self._sock = sock

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Coroutine
 from functools import cached_property
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
@@ -14,7 +14,6 @@ from postroom.core.consumer.recording.log import describe_event
 
 log = logging.getLogger("postroom")
 
-T = TypeVar("T")
 
 HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
 ABOUT_TO_EXIT: Final = "the worker is about to exit"
@@ -66,7 +65,7 @@ class HookCalls:
         """Lets all burials go on without their hooks, because the consumer is about to exit."""
         self._exit_notice.set_result(None)
 
-    async def _wait_for_hooks(self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
+    async def _wait_for_hooks[T](self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
         """Starts the call, and returns its task when that ends, the timeout passes, or the consumer must exit."""
         task = self._tasks.start(call)
         futures: set[asyncio.Future[Any]] = {task, self._exit_notice}

@@ -51,7 +51,7 @@ class Announcer:
             main_process.end()
             await asyncio.wait([asyncio.create_task(main_process.answer())], timeout=EXIT_TIMEOUT)
 
-    async def _call_hooks(self, moment: ConsumerMoment, previous_call: "asyncio.Task[None] | None") -> None:
+    async def _call_hooks(self, moment: ConsumerMoment, previous_call: asyncio.Task[None] | None) -> None:
         if previous_call is not None:
             await previous_call
         try:

@@ -57,7 +57,7 @@ class ExecutorProcess:
         *,
         serves: bool = True,
         is_quarantine: bool = False,
-        forget: Callable[["ExecutorProcess"], None] = lambda _: None,
+        forget: Callable[[ExecutorProcess], None] = lambda _: None,
     ) -> None:
         self.socket = ExecutorSocket(loop, self.read)
         self._forget = forget
@@ -92,7 +92,7 @@ class ExecutorProcess:
         self.pid = self.process.pid
         self.send(start)
 
-    def fork(self, parent: "ExecutorProcess", *, is_template: bool) -> bool:
+    def fork(self, parent: ExecutorProcess, *, is_template: bool) -> bool:
         """Asks ``parent`` to fork the process for this executor, or for a template if ``is_template``. Returns False
         if the request cannot be sent."""
         try:
@@ -188,7 +188,7 @@ class ExecutorProcess:
 
     async def drain_outboxes(self, queues: list[str]) -> str:
         """Has the executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
-        answer = self._loop.create_future()
+        answer: asyncio.Future[str] = self._loop.create_future()
         self._pending_drains.append(answer)
         self.send(DrainOutboxes(queues))
         return await asyncio.shield(answer)

@@ -36,7 +36,7 @@ class Outcomes(Struct, array_like=True, gc=False):
     dropped: int = 0  # by ``Drop`` or ``unique_by``, expired, cancelled, or a request whose reply is an error
     seconds: float = 0.0  # the total run time of the consumed events
 
-    def add_outcomes(self, other: "Outcomes") -> None:
+    def add_outcomes(self, other: Outcomes) -> None:
         self.consumed += other.consumed
         self.failed += other.failed
         self.retried += other.retried
@@ -64,7 +64,7 @@ class Counts(Outcomes, array_like=True):
     flows_ended: int = 0  # flows whose function has returned, however often they were resumed
 
     @classmethod
-    def sum_of(cls, parts: Sequence["Counts"]) -> "Counts":
+    def sum_of(cls, parts: Sequence[Counts]) -> Counts:
         """Returns the sum of at least one part. It adds by column, which is faster than ``add`` for each part."""
         columns = zip(*map(msgspec.structs.astuple, parts), strict=True)
         totals: list[Any] = []
@@ -76,11 +76,11 @@ class Counts(Outcomes, array_like=True):
                 totals.append(sum(column))
         return cls(*totals)
 
-    def add(self, other: "Counts") -> None:
+    def add(self, other: Counts) -> None:
         self.add_outcomes(other)
-        self.durations = list(map(add, self.durations, other.durations))
+        self.durations = list(map(add, self.durations, other.durations, strict=False))
         self.waited += other.waited
-        self.waits = list(map(add, self.waits, other.waits))
+        self.waits = list(map(add, self.waits, other.waits, strict=False))
         self.started += other.started
         self.died += other.died
         self.flows_ended += other.flows_ended
@@ -120,7 +120,7 @@ class Cost(Struct, array_like=True, gc=False):
     most_memory: int = 0
     has_gaps: bool = False  # some of their CPU time or memory could not be measured
 
-    def rounded(self) -> "Cost":
+    def rounded(self) -> Cost:
         """Returns a copy whose times are in whole microseconds, which take less room in a record."""
         return msgspec.structs.replace(
             self,

@@ -10,21 +10,19 @@ import asyncio
 import time
 from collections.abc import Iterable
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from postroom.base.wire.stream import STREAM_RETENTION, Entry, StreamChanged
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import CLOCK_TOLERANCE, TypedStream
 from postroom.errors import BrokerError
 
-T = TypeVar("T")
-
 READ_BACK: Final = 200  # entries that ``open`` reads
 TIMEOUT: Final = 10.0  # seconds for an append, and for reading up to it
 RETRY_INTERVAL: Final = 0.05  # seconds between reads, if a replica does not have the appended record yet
 
 
-class SharedLog(Generic[T]):
+class SharedLog[T]:
     """Reads and appends records of ``record_type`` in a broker stream, and skips other entries. Records are
     returned with their ids. Methods raise BrokerError, and ``append`` also PublishError."""
 

@@ -1,7 +1,7 @@
 """Says which of a consumer's queues have work, so that its loops skip the others."""
 
 import time
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from .suspects import Suspects
 from .waiting_events import WaitingEvents
@@ -16,10 +16,7 @@ class LocalQueue(Protocol):
     active_since: float
 
 
-Q = TypeVar("Q", bound=LocalQueue)
-
-
-class ActiveQueues(Generic[Q]):
+class ActiveQueues[Q: LocalQueue]:
     """The queues that have had events or changes recently. A consumer may serve a thousand queues, most of which are
     empty. ``StatusReporter`` removes a queue when it has found it empty."""
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import structs
 
@@ -43,8 +43,6 @@ EFFECTS_OF_REFUSED_WRITES: Final = frozenset(
     {CheckState.NO_CONSUMERS, CheckState.NO_ANSWER, CheckState.STUCK, CheckState.SCHEDULE_LATE}
 )
 """The states that follow if the broker refuses writes. They are then left out, as they would hide the cause."""
-
-T = TypeVar("T")
 
 
 class ProblemFinder:
@@ -291,7 +289,7 @@ class ProblemFinder:
         return [*problems, *queues.find_cut_offs(state, self._recent_metrics.cut_offs(queue))]
 
 
-class _CachedValue(Generic[T]):
+class _CachedValue[T]:
     """Keeps the result of an expensive read for ``max_age`` seconds."""
 
     _value: T

@@ -12,5 +12,5 @@ if TYPE_CHECKING:
 
 
 @task
-def report(user: User, unknown: "Decimal", when: date | str, limit: int = None, *numbers: int):  # noqa: RUF013
+def report(user: User, unknown: "Decimal", when: date | str, limit: int = None, *numbers: int):  # noqa: RUF013, UP037
     pass

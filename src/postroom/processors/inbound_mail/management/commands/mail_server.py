@@ -53,7 +53,7 @@ class Handler:
     """The aiosmtpd handler that validates recipients and accepts mails."""
 
     async def handle_RCPT(  # noqa: N802
-        self, server: "MailServer", session: Session, envelope: Envelope, address: str, options: list[str]
+        self, server: MailServer, session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
         """Refuses unknown addresses before the mail is sent."""
         reply = recipient_rejection(address)
@@ -61,7 +61,7 @@ class Handler:
             envelope.rcpt_tos.append(address)
         return reply or "250 2.1.5 OK"
 
-    async def handle_DATA(self, server: "MailServer", session: Session, envelope: Envelope) -> str:  # noqa: N802
+    async def handle_DATA(self, server: MailServer, session: Session, envelope: Envelope) -> str:  # noqa: N802
         """Publishes the mail, and returns one reply line for each recipient."""
         sender = (envelope.mail_from or "").strip("<>")
         content = envelope.original_content or b""
