@@ -3,7 +3,6 @@
 import ast
 import re
 from copy import copy
-from importlib import import_module
 
 import pytest
 
@@ -21,8 +20,8 @@ def source():
 
 @pytest.fixture(scope="module")
 def declared(source):
-    """The module of each name that type checkers see in ``extend``."""
-    return {name: origin for origin, name in source.imports("postroom.extend") if name != "lazy_names"}
+    """The module of each name in ``extend``."""
+    return {name: origin for origin, name in source.imports("postroom.extend")}
 
 
 def test_each_name_of_extend_is_used_and_described(source, declared):
@@ -30,12 +29,6 @@ def test_each_name_of_extend_is_used_and_described(source, declared):
     used = {name for module in source.trees for origin, name in source.imports(module) if origin == "postroom.extend"}
     assert used == set(declared)
     assert private <= set(re.findall(r"``(\w+)``", extend.__doc__))
-
-
-def test_extend_has_the_names_that_type_checkers_see(declared):
-    assert [
-        name for name in declared if getattr(extend, name) is not getattr(import_module(declared[name]), name)
-    ] == []
 
 
 @pytest.mark.parametrize(

@@ -140,5 +140,7 @@ def test_only_the_outbox_and_the_orm_adapters_read_the_test_relay():
 
 
 def test_dir_lists_the_names_that_are_imported_late():
-    code = "import postroom; assert 'flow' not in vars(postroom); assert {*postroom.__all__} <= {*dir(postroom)}"
+    code = (
+        "import postroom, sys; assert 'postroom.extensions.flow' not in sys.modules; assert 'flow' in dir(postroom)"
+    )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -308,7 +308,11 @@ def plain(annotation: Any) -> str | None:
     """Returns an annotation as text, or None if it would tell the reader nothing."""
     if annotation is None or str(annotation) in ("Any", "F", "UnsetType"):
         return None
-    return re.sub(r"\w+", lambda word: ALIASES.get(word[0], word[0]), str(annotation).replace(" | UnsetType", ""))
+    return re.sub(
+        r"\w+",
+        lambda word: ALIASES.get(word[0], word[0]),
+        str(annotation).replace(" | UnsetType", "").replace("builtins.", ""),
+    )
 
 
 def main() -> None:

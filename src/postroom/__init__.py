@@ -3,7 +3,6 @@
 import sys
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
 
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Tick, cron
@@ -36,25 +35,23 @@ from postroom.core.runtime.runtime import Runtime, configure, current, start
 from postroom.errors import DeclarationError, StepFailed
 from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
-
-if TYPE_CHECKING:
-    from postroom.core.queues.dead_letter import DeadLetter, on_buried
-    from postroom.core.queues.lifespan import lifespan
-    from postroom.core.queues.middleware import around_consume, around_publish
-    from postroom.extensions.event_status import JobStatus, aevent_status, event_status
-    from postroom.extensions.flow import flow
-    from postroom.extensions.flows.run import AsyncRun, Run
-    from postroom.extensions.flows.signals import anotify_flow, notify_flow
-    from postroom.extensions.flows.step_context import idempotency_key
-    from postroom.extensions.jobs.decorator import Job, job
-    from postroom.extensions.jobs.running_job import RunningJob, current_job
-    from postroom.extensions.output.writer import restart_output, write_output
-    from postroom.extensions.output_reader import Chunk
-    from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
-    from postroom.operate.events.erase import Erased, aerase, erase
-    from postroom.operate.events.find import FoundJob, FoundJobs, afind_jobs, find_jobs
-    from postroom.operate.events.flows import Flow, list_flows, rewind_flow
-    from postroom.operate.health.figures import QueueFigures, queue_figures
+lazy from postroom.core.queues.dead_letter import DeadLetter, on_buried
+lazy from postroom.core.queues.lifespan import lifespan
+lazy from postroom.core.queues.middleware import around_consume, around_publish
+lazy from postroom.extensions.event_status import JobStatus, aevent_status, event_status
+lazy from postroom.extensions.flow import flow
+lazy from postroom.extensions.flows.run import AsyncRun, Run
+lazy from postroom.extensions.flows.signals import anotify_flow, notify_flow
+lazy from postroom.extensions.flows.step_context import idempotency_key
+lazy from postroom.extensions.jobs.decorator import Job, job
+lazy from postroom.extensions.jobs.running_job import RunningJob, current_job
+lazy from postroom.extensions.output.writer import restart_output, write_output
+lazy from postroom.extensions.output_reader import Chunk
+lazy from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
+lazy from postroom.operate.events.erase import Erased, aerase, erase
+lazy from postroom.operate.events.find import FoundJob, FoundJobs, afind_jobs, find_jobs
+lazy from postroom.operate.events.flows import Flow, list_flows, rewind_flow
+lazy from postroom.operate.health.figures import QueueFigures, queue_figures
 
 __all__ = [
     "AsyncRun",
@@ -152,36 +149,8 @@ start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, 
 _read_keys_from(lambda: current().configuration.encryption_keys())
 _Route.limit_sender = _LimitPublisher()
 
-_LATE = {
-    "extensions.event_status": ("JobStatus", "aevent_status", "event_status"),
-    "extensions.flow": ("flow",),
-    "extensions.flows.step_context": ("idempotency_key",),
-    "extensions.flows.run": ("AsyncRun", "Run"),
-    "extensions.flows.signals": ("anotify_flow", "notify_flow"),
-    "extensions.jobs.decorator": ("Job", "job"),
-    "extensions.jobs.running_job": ("RunningJob", "current_job"),
-    "extensions.output_reader": ("Chunk",),
-    "extensions.output.writer": ("restart_output", "write_output"),
-    "extensions.schedules.schedules": ("ScheduleInfo", "Schedules"),
-    "operate.health.figures": ("QueueFigures", "queue_figures"),
-    "operate.events.erase": ("Erased", "aerase", "erase"),
-    "operate.events.find": ("FoundJob", "FoundJobs", "afind_jobs", "find_jobs"),
-    "operate.events.flows": ("Flow", "list_flows", "rewind_flow"),
-    "core.queues.dead_letter": ("DeadLetter", "on_buried"),
-    "core.queues.lifespan": ("lifespan",),
-    "core.queues.middleware": ("around_consume", "around_publish"),
-}
-"""The modules that are imported on first use, with their public names."""
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
-
 
 def __getattr__(name: str) -> object:
-    for module, names in _LATE.items():
-        if name in names:
-            return globals().setdefault(name, getattr(import_module(f"{__name__}.{module}"), name))
     from postroom.base.text.missing_names import missing_name  # only for mistakes
 
     raise missing_name(__name__, name, sys._getframe().f_back)

@@ -67,239 +67,112 @@ name is imported on first use, so a process loads only what it needs.
 # mypy: implicit-reexport
 # ruff: noqa: F401
 
-from typing import TYPE_CHECKING
-
-from postroom.base.system.lazy import lazy_names
-
-if TYPE_CHECKING:
-    from postroom.base.system.threads import ServiceThread, gate
-    from postroom.base.text.advice import DeclaredBy, OptionPlace
-    from postroom.base.wire.steps import StepReport
-    from postroom.brokers.base import Broker
-    from postroom.brokers.connect import check_broker_url
-    from postroom.brokers.interface.dead_letters import SweepAction
-    from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
-    from postroom.brokers.interface.publishing import ValueRefused
-    from postroom.brokers.interface.storage import ResultsTable
-    from postroom.brokers.lines.closures import read_closure
-    from postroom.brokers.questions import CancelMode
-    from postroom.brokers.transactions import Transactions
-    from postroom.brokers.typed_stream import DecodedEntry, TypedStream
-    from postroom.core.executor.main_thread import needs_main_thread
-    from postroom.core.executor.waker import Waker, start_waker
-    from postroom.core.history.attempt import LogLine
-    from postroom.core.history.store import store_of
-    from postroom.core.outbox.after_commit import wake_after_session
-    from postroom.core.outbox.connection import join_transaction
-    from postroom.core.outbox.database import OutboxDatabase
-    from postroom.core.outbox.rows import Transaction
-    from postroom.core.publish.caller_transaction import in_callers_transaction, joins_at_call
-    from postroom.core.publish.cancel import acancel_event, cancel_event
-    from postroom.core.publish.messages import (
-        PublishOptions,
-        content_of_stored,
-        delay_in_seconds,
-        message_of,
-        messages_of,
-        nearest_priority,
-        new_message,
-        typed_payload_checks,
-    )
-    from postroom.core.publish.publish import (
-        aqueue_json_publish,
-        asend,
-        asend_messages,
-        delay_in_broker,
-        queue_json_publish,
-        refuse_async,
-        send,
-        send_messages,
-    )
-    from postroom.core.publish.uncommitted import uncommitted
-    from postroom.core.queues.assign import (
-        Assignment,
-        HandlerDecorator,
-        accepts_ticks,
-        assign_queue,
-        make_assignment,
-        register,
-        resolve_queue,
-    )
-    from postroom.core.queues.dead_letter import on_buried
-    from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
-    from postroom.core.queues.discovery import import_job_module, job_modules
-    from postroom.core.queues.handler_classes import BatchWorker, Worker
-    from postroom.core.queues.merging import USE_A_GROUP, inherit_options, merge_jobs
-    from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
-    from postroom.core.queues.option_table import OPTIONS, Api, Scope, option_names
-    from postroom.core.queues.project import is_own_package
-    from postroom.core.queues.queue import LimitOptions, Queue, QueueLike, QueueOptions, Route
-    from postroom.core.queues.registry import (
-        DEFINITION,
-        assignments,
-        deciding_error_of_attempt,
-        find_assignment,
-        find_queue,
-        find_route,
-    )
-    from postroom.core.queues.roles import has_flows, owning_queue, role_of
-    from postroom.core.queues.specification import Specification
-    from postroom.core.relay.background_relay import relay_of_process
-    from postroom.core.relay.operations import QueueOperation
-    from postroom.core.relay.sources import OutboxSource, check_origin, publish_unrelayed, relayed_sources
-    from postroom.core.relay.stray_calls import forward_events, unserved_queues
-    from postroom.core.runtime.attempt import (
-        Attempt,
-        LastWrite,
-        current_attempt,
-        current_event,
-        queues_by_code,
-        running,
-    )
-    from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
-    from postroom.core.runtime.ending import Cause, Ending, Interest
-    from postroom.core.runtime.erasure import Erasure, Stage
-    from postroom.core.runtime.extension import (
-        CancelRequest,
-        Chore,
-        Extension,
-        Handler,
-        PlannedSchedule,
-        PoolRequest,
-        QueuePolicy,
-    )
-    from postroom.core.runtime.extensions import Builtin
-    from postroom.core.runtime.found_jobs import DJANGO_TASKS, job_key
-    from postroom.core.runtime.handler_loop import await_on_loop
-    from postroom.core.runtime.runtime import (
-        Runtime,
-        broker,
-        current,
-        new_broker,
-        setting,
-        settings,
-        settings_without_broker,
-    )
-    from postroom.core.runtime.statements import StatementScope, StatementWatch
-else:
-    __getattr__ = lazy_names(
-        __name__,
-        {
-            ".core.executor.main_thread": ("needs_main_thread",),
-            ".core.executor.waker": ("Waker", "start_waker"),
-            ".brokers.lines.closures": ("read_closure",),
-            ".core.history.attempt": ("LogLine",),
-            ".core.history.store": ("store_of",),
-            ".brokers.typed_stream": (
-                "DecodedEntry",
-                "TypedStream",
-            ),
-            ".core.runtime.ending": (
-                "Cause",
-                "Ending",
-                "Interest",
-            ),
-            ".brokers.base": ("Broker",),
-            ".brokers.connect": ("check_broker_url",),
-            ".brokers.interface.dead_letters": ("SweepAction",),
-            ".brokers.interface.inspection": ("InspectedEvent", "Figures", "MissingQueue"),
-            ".brokers.interface.publishing": ("ValueRefused",),
-            ".brokers.interface.storage": ("ResultsTable",),
-            ".brokers.questions": ("CancelMode",),
-            ".brokers.transactions": ("Transactions",),
-            ".core.outbox.after_commit": ("wake_after_session",),
-            ".core.outbox.connection": ("join_transaction",),
-            ".core.outbox.database": ("OutboxDatabase",),
-            ".core.outbox.rows": ("Transaction",),
-            ".core.publish.caller_transaction": ("in_callers_transaction", "joins_at_call"),
-            ".core.publish.cancel": ("acancel_event", "cancel_event"),
-            ".core.publish.messages": (
-                "PublishOptions",
-                "content_of_stored",
-                "delay_in_seconds",
-                "message_of",
-                "messages_of",
-                "nearest_priority",
-                "new_message",
-                "typed_payload_checks",
-            ),
-            ".core.publish.publish": (
-                "aqueue_json_publish",
-                "asend_messages",
-                "asend",
-                "delay_in_broker",
-                "send",
-                "queue_json_publish",
-                "refuse_async",
-                "send_messages",
-            ),
-            ".core.publish.uncommitted": ("uncommitted",),
-            ".core.queues.assign": (
-                "HandlerDecorator",
-                "make_assignment",
-                "resolve_queue",
-                "Assignment",
-                "accepts_ticks",
-                "assign_queue",
-                "register",
-            ),
-            ".core.queues.dead_letter": ("on_buried",),
-            ".core.queues.declaring": ("declares", "declaring_function", "refuse_declaration"),
-            ".core.queues.discovery": ("import_job_module", "job_modules"),
-            ".core.queues.handler_classes": ("BatchWorker", "Worker"),
-            ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
-            ".core.queues.project": ("is_own_package",),
-            ".base.system.threads": ("ServiceThread", "gate"),
-            ".base.text.advice": ("DeclaredBy", "OptionPlace"),
-            ".base.wire.steps": ("StepReport",),
-            ".core.queues.merging": ("USE_A_GROUP", "inherit_options", "merge_jobs"),
-            ".core.queues.option_table": ("OPTIONS", "Api", "Scope", "option_names"),
-            ".core.queues.specification": ("Specification",),
-            ".core.queues.queue": ("LimitOptions", "Queue", "QueueLike", "QueueOptions", "Route"),
-            ".core.queues.registry": (
-                "DEFINITION",
-                "assignments",
-                "deciding_error_of_attempt",
-                "find_assignment",
-                "find_queue",
-                "find_route",
-            ),
-            ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),
-            ".core.relay.background_relay": ("relay_of_process",),
-            ".core.relay.operations": ("QueueOperation",),
-            ".core.relay.sources": ("OutboxSource", "check_origin", "publish_unrelayed", "relayed_sources"),
-            ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
-            ".core.runtime.attempt": (
-                "Attempt",
-                "LastWrite",
-                "current_attempt",
-                "current_event",
-                "queues_by_code",
-                "running",
-            ),
-            ".core.runtime.database": ("ApplicationDatabase", "AsyncBridge", "InboxStore", "UncommittedPublish"),
-            ".core.runtime.erasure": ("Erasure", "Stage"),
-            ".core.runtime.found_jobs": ("DJANGO_TASKS", "job_key"),
-            ".core.runtime.extension": (
-                "CancelRequest",
-                "Chore",
-                "Extension",
-                "Handler",
-                "PlannedSchedule",
-                "PoolRequest",
-                "QueuePolicy",
-            ),
-            ".core.runtime.extensions": ("Builtin",),
-            ".core.runtime.runtime": (
-                "Runtime",
-                "broker",
-                "current",
-                "new_broker",
-                "setting",
-                "settings",
-                "settings_without_broker",
-            ),
-            ".core.runtime.statements": ("StatementScope", "StatementWatch"),
-            ".core.runtime.handler_loop": ("await_on_loop",),
-        },
-    )
+lazy from postroom.base.system.threads import ServiceThread, gate
+lazy from postroom.base.text.advice import DeclaredBy, OptionPlace
+lazy from postroom.base.wire.steps import StepReport
+lazy from postroom.brokers.base import Broker
+lazy from postroom.brokers.connect import check_broker_url
+lazy from postroom.brokers.interface.dead_letters import SweepAction
+lazy from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
+lazy from postroom.brokers.interface.publishing import ValueRefused
+lazy from postroom.brokers.interface.storage import ResultsTable
+lazy from postroom.brokers.lines.closures import read_closure
+lazy from postroom.brokers.questions import CancelMode
+lazy from postroom.brokers.transactions import Transactions
+lazy from postroom.brokers.typed_stream import DecodedEntry, TypedStream
+lazy from postroom.core.executor.main_thread import needs_main_thread
+lazy from postroom.core.executor.waker import Waker, start_waker
+lazy from postroom.core.history.attempt import LogLine
+lazy from postroom.core.history.store import store_of
+lazy from postroom.core.outbox.after_commit import wake_after_session
+lazy from postroom.core.outbox.connection import join_transaction
+lazy from postroom.core.outbox.database import OutboxDatabase
+lazy from postroom.core.outbox.rows import Transaction
+lazy from postroom.core.publish.caller_transaction import in_callers_transaction, joins_at_call
+lazy from postroom.core.publish.cancel import acancel_event, cancel_event
+lazy from postroom.core.publish.messages import (
+    PublishOptions,
+    content_of_stored,
+    delay_in_seconds,
+    message_of,
+    messages_of,
+    nearest_priority,
+    new_message,
+    typed_payload_checks,
+)
+lazy from postroom.core.publish.publish import (
+    aqueue_json_publish,
+    asend,
+    asend_messages,
+    delay_in_broker,
+    queue_json_publish,
+    refuse_async,
+    send,
+    send_messages,
+)
+lazy from postroom.core.publish.uncommitted import uncommitted
+lazy from postroom.core.queues.assign import (
+    Assignment,
+    HandlerDecorator,
+    accepts_ticks,
+    assign_queue,
+    make_assignment,
+    register,
+    resolve_queue,
+)
+lazy from postroom.core.queues.dead_letter import on_buried
+lazy from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
+lazy from postroom.core.queues.discovery import import_job_module, job_modules
+lazy from postroom.core.queues.handler_classes import BatchWorker, Worker
+lazy from postroom.core.queues.merging import USE_A_GROUP, inherit_options, merge_jobs
+lazy from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
+lazy from postroom.core.queues.option_table import OPTIONS, Api, Scope, option_names
+lazy from postroom.core.queues.project import is_own_package
+lazy from postroom.core.queues.queue import LimitOptions, Queue, QueueLike, QueueOptions, Route
+lazy from postroom.core.queues.registry import (
+    DEFINITION,
+    assignments,
+    deciding_error_of_attempt,
+    find_assignment,
+    find_queue,
+    find_route,
+)
+lazy from postroom.core.queues.roles import has_flows, owning_queue, role_of
+lazy from postroom.core.queues.specification import Specification
+lazy from postroom.core.relay.background_relay import relay_of_process
+lazy from postroom.core.relay.operations import QueueOperation
+lazy from postroom.core.relay.sources import OutboxSource, check_origin, publish_unrelayed, relayed_sources
+lazy from postroom.core.relay.stray_calls import forward_events, unserved_queues
+lazy from postroom.core.runtime.attempt import (
+    Attempt,
+    LastWrite,
+    current_attempt,
+    current_event,
+    queues_by_code,
+    running,
+)
+lazy from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
+lazy from postroom.core.runtime.ending import Cause, Ending, Interest
+lazy from postroom.core.runtime.erasure import Erasure, Stage
+lazy from postroom.core.runtime.extension import (
+    CancelRequest,
+    Chore,
+    Extension,
+    Handler,
+    PlannedSchedule,
+    PoolRequest,
+    QueuePolicy,
+)
+lazy from postroom.core.runtime.extensions import Builtin
+lazy from postroom.core.runtime.found_jobs import DJANGO_TASKS, job_key
+lazy from postroom.core.runtime.handler_loop import await_on_loop
+lazy from postroom.core.runtime.runtime import (
+    Runtime,
+    broker,
+    current,
+    new_broker,
+    setting,
+    settings,
+    settings_without_broker,
+)
+lazy from postroom.core.runtime.statements import StatementScope, StatementWatch

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import sentry_sdk
 from sentry_sdk.integrations import DidNotEnable, Integration
@@ -10,11 +10,8 @@ from sentry_sdk.integrations import DidNotEnable, Integration
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.headers import is_first_start
 from postroom.base.wire.message import Message
-from postroom.extend import deciding_error_of_attempt
+from postroom.extend import Attempt, deciding_error_of_attempt
 from postroom.extensions.sentry import INTEGRATION
-
-if TYPE_CHECKING:
-    from postroom.extend import Attempt
 
 __all__ = ["PostroomIntegration"]
 
@@ -61,7 +58,9 @@ class PostroomIntegration(Integration):
 
 
 def _start_span(operation: str, name: str, attributes: dict[str, Any]) -> AbstractContextManager[object]:
-    return sentry_sdk.start_span(name, {"sentry.op": operation, "sentry.origin": _ORIGIN, **attributes})
+    return sentry_sdk.start_span(
+        name=name, attributes={"sentry.op": operation, "sentry.origin": _ORIGIN, **attributes}
+    )
 
 
 def _describe(queue: str, messages: Sequence[Message]) -> dict[str, Any]:

@@ -137,9 +137,9 @@ ConcreteQueueWorker = TypeVar("ConcreteQueueWorker", bound=QueueProcessingWorker
 """A type variable for any processor, with which to annotate a decorator of its methods."""
 
 
-def assign_queue[W: QueueProcessingWorker](
+def assign_queue[Processor: QueueProcessingWorker](
     queue_name: str, enabled: bool = True, is_test_queue: bool = False
-) -> Callable[[type[W]], type[W]]:
+) -> Callable[[type[Processor]], type[Processor]]:
     """Assigns the decorated processor to a queue. For options such as ``max_attempts``, declare a ``Queue`` first.
 
     Args:
@@ -151,7 +151,7 @@ def assign_queue[W: QueueProcessingWorker](
         DeclarationError: The class is not a complete processor, or the queue is assigned already.
     """
 
-    def decorate(processor_class: type[W]) -> type[W]:
+    def decorate(processor_class: type[Processor]) -> type[Processor]:
         is_processor = inspect.isclass(processor_class) and issubclass(processor_class, QueueProcessingWorker)
         if is_processor and not inspect.isabstract(processor_class):
             # Only the main thread can be interrupted in ``time.sleep``, and a kill would skip the hook.

@@ -2,10 +2,6 @@
 
 Each name is imported on first use, so the module can be imported in Django's settings."""
 
-from typing import TYPE_CHECKING
-
-from postroom.base.system.lazy import lazy_names
-
 __all__ = [
     "Outage",
     "Value",
@@ -26,32 +22,14 @@ __all__ = [
     "without_identifiers",
 ]
 
-if TYPE_CHECKING:
-    from postroom.base.signals import Outage
-    from postroom.base.system.annotations import signature
-    from postroom.base.system.suites import in_test_environment
-    from postroom.base.text.identifiers import codes_in, without_identifiers
-    from postroom.base.text.matching import Value
-    from postroom.base.text.printable import safe
-    from postroom.django.permission import may_see_payloads, visible_to
-    from postroom.django.routing import atomic_for, on_primary, postroom_database
-    from postroom.django.schedules import payload_checks
-    from postroom.django.submissions import acts_once, read_notice, show_notice
-    from postroom.errors import did_you_mean
-else:
-    __getattr__ = lazy_names(
-        __name__,
-        {
-            "postroom.base.signals": ("Outage",),
-            "postroom.base.system.annotations": ("signature",),
-            "postroom.base.system.suites": ("in_test_environment",),
-            "postroom.base.text.identifiers": ("codes_in", "without_identifiers"),
-            "postroom.base.text.matching": ("Value",),
-            "postroom.base.text.printable": ("safe",),
-            "postroom.django.permission": ("may_see_payloads", "visible_to"),
-            "postroom.django.routing": ("atomic_for", "postroom_database", "on_primary"),
-            "postroom.django.schedules": ("payload_checks",),
-            "postroom.django.submissions": ("acts_once", "read_notice", "show_notice"),
-            "postroom.errors": ("did_you_mean",),
-        },
-    )
+lazy from postroom.base.signals import Outage
+lazy from postroom.base.system.annotations import signature
+lazy from postroom.base.system.suites import in_test_environment
+lazy from postroom.base.text.identifiers import codes_in, without_identifiers
+lazy from postroom.base.text.matching import Value
+lazy from postroom.base.text.printable import safe
+lazy from postroom.django.permission import may_see_payloads, visible_to
+lazy from postroom.django.routing import atomic_for, on_primary, postroom_database
+lazy from postroom.django.schedules import payload_checks
+lazy from postroom.django.submissions import acts_once, read_notice, show_notice
+lazy from postroom.errors import did_you_mean

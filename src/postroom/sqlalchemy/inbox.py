@@ -4,10 +4,11 @@ import random
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy import Connection, exc
 from sqlalchemy.orm import Session
+lazy from sqlalchemy.ext.asyncio import AsyncSession
 
 from postroom.base.databases.dialect import Dialect, vendor_of
 from postroom.base.signals import Retry
@@ -22,9 +23,6 @@ from .internals import in_greenlet
 from .sessions import candidates, joining, use_of
 from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
 from .statements import connected, execute, make_tables, source_of
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncSession
 
 
 def current_session() -> Session:

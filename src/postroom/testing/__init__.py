@@ -14,16 +14,8 @@ With unittest or Django's TestCase, ``PostroomMixin`` gives the test ``self.drai
 little.
 """
 
-from typing import TYPE_CHECKING
-
-from postroom.base.system.lazy import lazy_names
-
 from .fault_mode import faults
 from .mixin import PostroomMixin
+lazy from .room import PostroomFixture
 
 __all__ = ["PostroomFixture", "PostroomMixin", "faults"]
-
-if TYPE_CHECKING:
-    from .room import PostroomFixture
-else:
-    __getattr__ = lazy_names(__name__, {".room": ("PostroomFixture",)})

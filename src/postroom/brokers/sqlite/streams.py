@@ -59,7 +59,7 @@ class StreamFollower:
         self._stream = stream
         self._since: float | None = None
         """The time that was passed to ``seek``, if it was called."""
-        self._start: int = 0
+        self._start = 0
         """The offset before the first entry since that time, in the file that is open."""
         self._last: str | None = None
         """The id of the entry that was read last."""
@@ -70,7 +70,7 @@ class StreamFollower:
         """Returns the offset before the first entry that was published at or after ``since``. Raises BrokerError."""
         try:
             with faults.as_broker_error(self._handle.path), self._handle.reading() as connection:
-                self._start = connection.execute(BEFORE, (self._stream, since)).fetchall()[0][0]
+                self._start = int(connection.execute(BEFORE, (self._stream, since)).fetchall()[0][0])
                 self._since, self._opening = since, self._handle.openings
         except BaseException:
             self.close()

@@ -42,8 +42,8 @@ def written_constants(code: CodeType) -> list[object]:
     return constants
 
 
-def loaded_constants(code: CodeType) -> list[object]:
-    return [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname in _LOADS]
+def loaded_constants(code: CodeType, loads: tuple[str, ...] = _LOADS) -> list[object]:
+    return [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname in loads]
 
 
 @lru_cache(1000)

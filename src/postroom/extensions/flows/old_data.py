@@ -29,14 +29,18 @@ def has_function(source: StepSource, identity: Identity) -> bool:
     return source.path in ("", identity.location) or not identity.has_module
 
 
-def identity_on_python_3_14(function: Callable[..., Any]) -> str:
-    """Returns the identity that releases up to 0.10 gave a function on Python 3.14. That of a lambda included the
-    constants that the compiler had added or left unused, and not those in slices."""
-    return identity_of(function, _compiled_constants)
+def lambda_identities(function: Callable[..., Any]) -> list[str]:
+    """Returns the identities that releases up to 0.10 gave a lambda on Python 3.14 and 3.15. They depend on where the
+    compiler keeps its constants."""
+    return [identity_of(function, _constants_on_3_14), identity_of(function, _constants_on_3_15)]
 
 
-def _compiled_constants(code: CodeType) -> list[object]:
+def _constants_on_3_14(code: CodeType) -> list[object]:
     return [*code.co_consts, *loaded_constants(code)]
+
+
+def _constants_on_3_15(code: CodeType) -> list[object]:
+    return [*code.co_consts, *loaded_constants(code, ("LOAD_SMALL_INT",))]
 
 
 def has_arguments(source: StepSource, old_arguments: Any, arguments: Any) -> bool:

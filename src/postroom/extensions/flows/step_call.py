@@ -161,7 +161,7 @@ class StepCall:
             return old_data.has_function(source, identity)
         if source.identity == self.identity:
             return True
-        return identity.is_lambda and source.identity == old_data.identity_on_python_3_14(self._functions[0])
+        return identity.is_lambda and source.identity in old_data.lambda_identities(self._functions[0])
 
     def _has_arguments_of(self, source: StepSource) -> bool:
         if source.identity is None:
