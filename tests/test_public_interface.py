@@ -24,8 +24,6 @@ from django.core.management import get_commands
 from django.template.backends.django import get_installed_libraries
 
 public = json.load(sys.stdin)
-if not (importlib.util.find_spec("django.tasks") or importlib.util.find_spec("django_tasks")):
-    del public["postroom.processors.tasks"]
 apps = [name for name in public if name.startswith("postroom.processors.") and name.count(".") == 2]
 apps = [name for name in apps if importlib.util.find_spec(name).submodule_search_locations]
 contrib = [f"django.contrib.{name}" for name in ("auth", "contenttypes", "sessions")]

@@ -73,8 +73,6 @@ class Project:
         if contender.system == "celery" and "CELERY_BROKER_URL" not in settings:
             self._node = self._node or self._ending.enter_context(rabbit.RabbitNode())
             settings["CELERY_BROKER_URL"] = self._node.add_vhost(name)
-        if "TASKS" in settings and self.django.startswith("5."):
-            settings["INSTALLED_APPS"] = ["django_tasks", *settings["INSTALLED_APPS"]]
         return {
             "DJANGO_SETTINGS_MODULE": "benchmarks.apps.orders.settings",
             "ORDERS_SETTINGS": json.dumps(settings),

@@ -1,13 +1,10 @@
 """The settings of a new Wagtail project, and what Postroom's page about Django's tasks adds."""
 
-import django
 from site_.settings.dev import *  # noqa: F403
 
 from postroom import RetryRule
 
 INSTALLED_APPS += ["postroom.django", "postroom.processors.tasks"]  # noqa: F405
-if django.VERSION < (6,):
-    INSTALLED_APPS += ["django_tasks"]
 DATABASES["default"]["OPTIONS"] = {  # noqa: F405
     "transaction_mode": "IMMEDIATE",
     "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL",

@@ -22,15 +22,12 @@ PROJECT = {
     "settings.py": """
 from pathlib import Path
 
-import django
 
 BASE_DIR = Path(__file__).parent
 SECRET_KEY = "test"
 ROOT_URLCONF = "urls"
 INSTALLED_APPS = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "messages", "sessions")]
 INSTALLED_APPS += ["postroom.django", "postroom.processors.tasks", "shop"]
-if django.VERSION < (6,):
-    INSTALLED_APPS += ["django_tasks"]
 MIDDLEWARE = ["postroom.django.live.live_events"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "site.db"}}
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
@@ -44,10 +41,7 @@ urlpatterns = [path("admin/", admin.site.urls), path("queues/", include("postroo
 """,
     "shop/__init__.py": "",
     "shop/tasks.py": """
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 @task
 def export(): ...

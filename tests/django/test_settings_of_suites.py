@@ -8,7 +8,6 @@ from .sites import Site
 
 SETTINGS = """
 import os
-import django
 
 SECRET_KEY = "for tests" * 4
 USE_TZ = True
@@ -18,7 +17,6 @@ PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 PROCESSORS = "activity email errors inbound_mail markdown presence push slow_queries tasks".split()
 INSTALLED_APPS = [
     *(f"django.contrib.{name}" for name in ("auth", "contenttypes", "sessions")),
-    *(["django_tasks"] if django.VERSION < (6,) else []),
     "postroom.django",
     "postroom.django.schedules",
     *(f"postroom.processors.{name}" for name in PROCESSORS),
@@ -57,7 +55,7 @@ urlpatterns = [path("", page)]
 """
 
 TASKS = """
-from postroom.processors.tasks.api import task
+from django.tasks import task
 
 @task
 def fail():

@@ -4,14 +4,11 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-import django
 from msgspec import Struct
 
 ROOT = Path(__file__).resolve().parents[2]
 
-_FENCE = re.compile(
-    r"^(<!-- (?:not run|Django|after Ctrl-C)[^\n]*-->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL
-)
+_FENCE = re.compile(r"^(<!-- (?:not run|after Ctrl-C)[^\n]*-->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"(?<!`)\[[^\]]*\]\(([^)\s]+)\)|<img[^>]* src=\"([^\"]+)\"")
 _IN_DJANGO = "<!-- begins in the project of django.md -->"
 _AFTER_INTERRUPT = "<!-- after Ctrl-C -->\n"
@@ -48,9 +45,8 @@ def name(page: Path) -> str:
 def blocks(page: Path) -> Iterator[Block]:
     """Yields the page's fenced blocks in order.
 
-    A comment on the line before a block controls how it is tested. ``<!-- not run: why -->`` skips it. ``<!--
-    Django >= 6.1 -->`` and ``<!-- Django < 6.1 -->`` skip it on other versions of Django. ``<!-- after Ctrl-C -->``
-    interrupts the running worker first.
+    A comment on the line before a block controls how it is tested. ``<!-- not run: why -->`` skips it.
+    ``<!-- after Ctrl-C -->`` interrupts the running worker first.
     """
     text = page.read_text("utf-8")
     for match in _FENCE.finditer(text):
@@ -59,7 +55,7 @@ def blocks(page: Path) -> Iterator[Block]:
         if comment == _AFTER_INTERRUPT:
             yield Block(match[2], f"^C\n{match[3]}", line, run=True)
         else:
-            yield Block(match[2], match[3], line, run=_should_run(comment))
+            yield Block(match[2], match[3], line, run=not comment)
 
 
 def steps(page: Path) -> list[Block]:
@@ -79,14 +75,6 @@ def django_project_steps() -> list[Block]:
     guide = ROOT / "docs" / "how-to" / "django.md"
     last_line = guide.read_text("utf-8").partition("\n## Write a job\n")[0].count("\n")
     return [block for block in blocks(guide) if block.line <= last_line]
-
-
-def _should_run(comment: str) -> bool:
-    version = re.search(r"Django (<|>=) (\d+)\.(\d+)", comment)
-    if version is None:
-        return not comment
-    is_older = (int(version[2]), int(version[3])) > django.VERSION
-    return is_older if version[1] == "<" else not is_older
 
 
 def prose(page: Path) -> str:

@@ -4,7 +4,6 @@ import re
 import shutil
 from pathlib import Path
 
-import django
 import pytest
 from msgspec import structs
 
@@ -18,10 +17,9 @@ HOW_TO = ROOT / "docs" / "how-to"
 FOREIGN = HOW_TO / "foreign-programs.md"
 RABBITMQ = HOW_TO / "rabbitmq.md"
 ON_POSTGRESQL = (HOW_TO / "postgresql.md", HOW_TO / "fastapi.md", HOW_TO / "flask.md")
-TASKS = HOW_TO / "django-tasks.md"
 IN_A_BROWSER = (HOW_TO / "live-pages.md", HOW_TO / "push.md")  # test_live_page and test_push_page have them
 ON_RABBITMQ = (FOREIGN, RABBITMQ, HOW_TO / "zulip.md")  # test_zulip_page has the last one
-ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, *ON_POSTGRESQL, TASKS)
+ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, *ON_POSTGRESQL)
 RUNNABLE = [page for page in pages() if page not in ELSEWHERE and any(block.run for block in blocks(page))]
 # Sentry's SDK imports every framework that is installed, in every process. The page's project has none of these.
 NOT_INSTALLED = {
@@ -72,17 +70,6 @@ def test_the_example_of_the_primer_works(tmp_path: Path) -> None:
     example = steps(ROOT / "tools" / "primer.txt")
     assert [block.language for block in example if block.run] == ["python", "console"]
     Story(tmp_path).run(example)
-
-
-@pytest.mark.slow
-def test_the_guide_to_djangos_tasks_runs(tmp_path: Path) -> None:
-    """On Django 5.2 with the changes that the page names."""
-    blocks = steps(TASKS)
-    if django.VERSION < (6,):
-        changes = {"django.tasks": "django_tasks", 'processors.tasks"]': 'processors.tasks", "django_tasks"]'}
-        for old, new in changes.items():
-            blocks = [structs.replace(block, text=block.text.replace(old, new)) for block in blocks]
-    Story(tmp_path).run(blocks)
 
 
 @pytest.mark.rabbitmq

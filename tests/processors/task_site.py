@@ -27,13 +27,9 @@ TASKS = {{"default": {{"BACKEND": "postroom.processors.tasks.PostroomBackend", "
 """
 TASKS = """
 import time
-import django
 from django.db import connection, transaction
 from postroom.processors.tasks.models import StoredResult
-if django.VERSION >= (6, 0):
-    from django.tasks import task
-else:
-    from django_tasks import task
+from django.tasks import task
 
 running, postponed = set(), set()
 

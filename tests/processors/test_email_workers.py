@@ -218,8 +218,7 @@ def test_a_slow_mail_holds_up_no_other(site):
 
 
 ADMINS_ON_THE_ROOT_LOGGER = """
-import django
-ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
+ADMINS = ["ops@example.com"]
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
@@ -301,7 +300,6 @@ MAILERS = {{
 
 @pytest.mark.slow
 def test_a_mailer_that_waits_holds_up_no_other(site):
-    pytest.importorskip("django.core.mail.handler", reason="older versions have no MAILERS")
     site.configure(mailers=TWO_MAILERS)
     site.run("for n in range(20): mail.send_mail('News', '', None, [f'{n}@example.com'], using='news')")
     site.start()

@@ -22,7 +22,7 @@ print(tasks.die.enqueue().id, tasks.fail_once.enqueue("die").id)
 
 SHOW = """
 import django, sys; django.setup()
-from postroom.processors.tasks.api import task_backends
+from django.tasks import task_backends
 for id in sys.argv[1:]:
     result = task_backends["default"].get_result(id)
     print(result.status, result.attempts, *(error.traceback.splitlines()[-1] for error in result.errors), sep="|")

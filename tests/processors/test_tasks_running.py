@@ -6,7 +6,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-import django
 import pytest
 
 from testbed.waiting import TIMEOUT
@@ -28,14 +27,10 @@ TASKS = dict(default=dict(BACKEND="postroom.processors.tasks.PostroomBackend", O
 
 TASKS = """
 import asyncio, json, logging, threading
-import django
 from asgiref.sync import sync_to_async
 from postroom import current_job
 from postroom.processors.tasks.models import StoredResult
-if django.VERSION < (6,):
-    from django_tasks import signals, task
-else:
-    from django.tasks import signals, task
+from django.tasks import signals, task
 
 local = threading.local()
 
@@ -334,7 +329,6 @@ def test_a_cancellation_stops_an_async_task_and_finishes_it_once(shop: Shop, opt
     assert shop.notes("finished", at_least=0) == [["FAILED", "Drop"]]
 
 
-@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no options")
 def test_waiting_tasks_on_their_own_queue_share_the_loop_and_hold_no_thread(shop: Shop) -> None:
     shop.create()
     shop.write("shop/tasks.py", TASKS.replace("@task", "@task(concurrency=60)"))

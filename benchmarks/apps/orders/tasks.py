@@ -2,7 +2,6 @@
 
 import time
 
-import django
 from django.conf import settings
 
 from benchmarks.apps.orders import models
@@ -21,10 +20,7 @@ if settings.SYSTEM == "postroom":
     from postroom import queue_json_publish as send
 
 elif settings.SYSTEM == "tasks":
-    if django.VERSION >= (6, 0):
-        from django.tasks import task
-    else:
-        from django_tasks import task
+    from django.tasks import task
 
     job = task(job)
 

@@ -5,15 +5,12 @@ import os
 import time
 from pathlib import Path
 
-import django
 from django.conf import settings
 
 if "django_vtasks" in settings.INSTALLED_APPS:
     from django_vtasks import task
-elif django.VERSION >= (6, 0):
-    from django.tasks import task
 else:
-    from django_tasks import task
+    from django.tasks import task
 
 WAIT_SECONDS = 0.2
 EXPORT_SECONDS = 3

@@ -21,7 +21,7 @@ from postroom.processors.errors.transport import QueueTransport
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 RUN_DIR = Path(os.environ.get("CHAT_DIR", BASE_DIR / ".run"))
-RUN_DIR.mkdir(exist_ok=True)  # since Django 6.1, the checks that precede most commands open the database
+RUN_DIR.mkdir(exist_ok=True)  # the checks that precede most commands open the database
 
 DEBUG = True  # the example runs only on your own machine
 ALLOWED_HOSTS = ["127.0.0.1", "localhost", "[::1]"]

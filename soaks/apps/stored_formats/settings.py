@@ -1,5 +1,3 @@
-import django
-
 from . import FOLDER, RELEASE
 
 SECRET_KEY = "for a soak"
@@ -15,8 +13,6 @@ INSTALLED_APPS = [
     "postroom.processors.tasks",
     __package__,
 ]
-if django.VERSION < (6, 0):
-    INSTALLED_APPS += ["django_tasks"]
 if RELEASE >= 10:
     INSTALLED_APPS += ["postroom.processors.errors"]
 DATABASES = {

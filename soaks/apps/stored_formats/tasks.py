@@ -4,16 +4,11 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-import django
 from django.core.mail import EmailMessage
 from django.core.mail.backends.base import BaseEmailBackend
+from django.tasks import task
 
 from . import RELEASE, note
-
-if django.VERSION >= (6, 0):
-    from django.tasks import task
-else:
-    from django_tasks import task
 
 
 @task

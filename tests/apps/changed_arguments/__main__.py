@@ -9,6 +9,7 @@ from importlib import import_module
 import django
 from django.conf import settings
 from django.core.management import call_command
+from django.tasks.signals import task_finished
 
 from postroom import Schedules, queue_json_publish
 from postroom.testing.room import open_room
@@ -27,7 +28,6 @@ settings.configure(
 )
 django.setup()
 call_command("migrate", verbosity=0)
-api = import_module("postroom.processors.tasks.api")
 tasks = import_module(f"{__package__}.tasks")
 
 
@@ -98,7 +98,7 @@ WAYS |= {
     for backend in settings.TASKS
     for by_name in (False, True)
 }
-api.task_finished.connect(note_result)
+task_finished.connect(note_result)
 
 leaks = set()
 with open_room() as room:

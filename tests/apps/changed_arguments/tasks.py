@@ -3,10 +3,10 @@
 from copy import deepcopy
 
 from celery import Celery
+from django.tasks import task
 
 import postroom.celery  # noqa: F401 - registers postroom://
 from postroom import AsyncRun, BatchWorker, Queue, Run, assign_queue, flow, job, zulip
-from postroom.processors.tasks.api import task
 
 app = Celery(broker="postroom://", backend="postroom.celery.backend:Backend")
 seen = []

@@ -1,15 +1,10 @@
 from contextlib import nullcontext
 
-import django
 from django.core.management import call_command
 from django.db import connection, transaction
+from django.tasks import task
 
 from postroom import job
-
-if django.VERSION >= (6, 0):
-    from django.tasks import task
-else:
-    from django_tasks import task
 
 
 def query() -> None:

@@ -7,15 +7,10 @@ import logging
 import os
 from functools import partial
 
-import django
 from celery import Celery
+from django.tasks import task
 
 from postroom import Run, assign_queue, flow, job, queue_json_publish, write_output
-
-if django.VERSION < (6,):
-    from django_tasks import task
-else:
-    from django.tasks import task
 
 app = Celery("shop", broker="postroom://", backend=os.environ["CELERY_BACKEND"])
 log = logging.getLogger("shop")

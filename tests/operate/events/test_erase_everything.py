@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
-import django
 import pytest
 
 from postroom.base.wire.states import EventState
@@ -23,20 +22,19 @@ pytestmark = pytest.mark.slow
 
 MAX_ROUNDS = 10
 
-SETTINGS = f"""
+SETTINGS = """
 import os
 SECRET_KEY = "for tests"
 INSTALLED_APPS = ["postroom.django", "postroom.processors.tasks", "shop"]
-INSTALLED_APPS += {["django_tasks"] * (django.VERSION < (6,))}
-DATABASES = {{
-    "default": {{
+DATABASES = {
+    "default": {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": "shop.db",
-        "OPTIONS": {{"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL", "timeout": 20}},
-    }}
-}}
-POSTROOM = {{"CELERY": "shop.jobs:app", "KEEP_DETAILS": os.environ["LEVEL"]}}
-TASKS = {{"default": {{"BACKEND": "postroom.processors.tasks.PostroomBackend"}}}}
+        "OPTIONS": {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL", "timeout": 20},
+    }
+}
+POSTROOM = {"CELERY": "shop.jobs:app", "KEEP_DETAILS": os.environ["LEVEL"]}
+TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend"}}
 """
 
 INTERRUPTED_ERASURES = """

@@ -1,9 +1,9 @@
 """The project's own code, which the bundled apps call."""
 
+from django.tasks import task
 from django.urls import include, path
 
 from postroom import job
-from postroom.processors.tasks.api import task
 
 reminders: list[int] = []
 senders: list[str] = []

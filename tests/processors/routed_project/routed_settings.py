@@ -67,7 +67,6 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "postroom.django",
     *BUNDLED,
-    *(["django_tasks"] if django.VERSION < (6,) else []),
 ]
 ROOT_URLCONF = "routed_app"
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]

@@ -110,8 +110,8 @@ _NO_TRANSACTION: Final = {
 }
 _NO_VERSION: Final = {Api.TASK_BACKEND: "a task's result stores its arguments without a version; use @job"}
 _NO_COMMON_KEY: Final = {
-    Api.TASK_BACKEND: "a key names parameters, and a backend's tasks have different ones; use @job, or, except on "
-    "Django 6.0, give it to @task"
+    Api.TASK_BACKEND: "a key names parameters, and a backend's tasks have different ones; "
+    "use @job, or give it to @task"
 }
 _NO_SCHEDULE: Final = {Api.TASK_BACKEND: "Django's tasks have no schedules; enqueue the task from a scheduled job"}
 _NO_BATCHES: Final = dict.fromkeys(

@@ -1,6 +1,6 @@
 """Sends mail in the background. To use it, add ``"postroom.processors.email"`` to INSTALLED_APPS, and set
 
-    EMAIL_BACKEND = "postroom.processors.email.EmailBackend"    # or, since Django 6.1, a mailer in MAILERS
+    EMAIL_BACKEND = "postroom.processors.email.EmailBackend"    # or a mailer in MAILERS
 
 Then every mail that any Django code sends becomes an event, and a worker sends it.
 """

@@ -40,7 +40,7 @@ _REPORT_ID_PREFIX = "report-"  # A log record has only the id of the event that 
 _LINE_BREAK = re.compile(r"[\n\r\v\f\x1c-\x1e]")  # Python's headers begin a new line after each of these
 _MIME_ATTRIBUTES = ("content_subtype", "mixed_subtype", "alternative_subtype", "encoding")
 _NON_ACCOUNT_OPTIONS = ("alias", "timeout")
-_NON_RENDERING_METHODS = ("attach", "attach_alternative", "attach_file", "body_contains", "get_connection", "send")
+_NON_RENDERING_METHODS = ("attach", "attach_alternative", "attach_file", "body_contains", "send")
 
 
 class EmailBackend(BaseEmailBackend):

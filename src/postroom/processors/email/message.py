@@ -2,11 +2,8 @@
 
 from email import message_from_bytes, policy
 from email.message import EmailMessage as ParsedMail
-from email.message import Message
-from email.mime.base import MIMEBase
 from typing import Any
 
-import django
 from django.core.mail import EmailAlternative, EmailMultiAlternatives
 
 from .attributes import unpack
@@ -60,8 +57,8 @@ class QueuedMessage(EmailMultiAlternatives):
 class _UnfoldedHeader(str):
     """A List-Unsubscribe value that is written on one line.
 
-    From Django 6 on, Python would fold a long link into encoded words, which mail clients cannot read. It leaves the
-    folding to a value that has ``name`` and ``fold``."""
+    Python would fold a long link into encoded words, which mail clients cannot read. It leaves the folding to a
+    value that has ``name`` and ``fold``."""
 
     name = "List-Unsubscribe"
 
@@ -70,10 +67,5 @@ class _UnfoldedHeader(str):
 
 
 def _parse_mime(content: bytes) -> Any:
-    """Parses a mail or a MIME part into the message class that the installed version of Django uses."""
-    if django.VERSION >= (6,):
-        return message_from_bytes(content, _class=ParsedMail, policy=policy.default)
-    from django.core.mail.message import MIMEMixin
-
-    kind = type("ParsedMail", (MIMEMixin, MIMEBase), {"__init__": Message.__init__})
-    return message_from_bytes(content, _class=kind)
+    """Parses a mail or a MIME part into the message class that Django uses."""
+    return message_from_bytes(content, _class=ParsedMail, policy=policy.default)

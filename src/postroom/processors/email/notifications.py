@@ -30,8 +30,7 @@ def send_notifications(messages: Iterable[EmailMessage], kind: str) -> int:
     addresses = [address for address, _ in by_address]
     unsubscribed = on_primary(Unsubscribed.objects).filter(address__in=addresses, kind=kind)
     unwanted = set(unsubscribed.values_list("address", flat=True))
-    # ``mailers`` is new in Django 6.1.
-    default_connection = mail.mailers.default if hasattr(mail, "mailers") else mail.get_connection()
+    default_connection = mail.mailers.default
     by_connection: dict[Any, list[EmailMessage]] = defaultdict(list)
     for address, message in by_address:
         if address not in unwanted:
@@ -45,8 +44,8 @@ def send_notifications(messages: Iterable[EmailMessage], kind: str) -> int:
 
 
 def _connection_of(message: EmailMessage) -> Any:
-    """Returns the message's own connection, or None. In Django 6.1, reading ``connection`` causes a warning."""
-    return vars(message).get("connection") or vars(message).get("_connection")
+    """Returns the message's own connection, or None. Reading ``connection`` causes a warning."""
+    return vars(message).get("_connection")
 
 
 def unsubscribe_link(address: str, kind: str) -> str:

@@ -25,7 +25,7 @@ def max_connections() -> int:
 
 
 def has_mailers() -> bool:
-    """Returns whether the project has the setting ``MAILERS``, which is new in Django 6.1."""
+    """Returns whether the project has the setting ``MAILERS`` instead of ``EMAIL_BACKEND``."""
     return hasattr(settings, "MAILERS")
 
 

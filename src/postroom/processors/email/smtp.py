@@ -26,7 +26,7 @@ class _RecordingBackend(SMTPBackend):
     sent: tuple[str, list[str], bytes]
 
     def __init__(self) -> None:
-        # Django 6.1 reads no settings if there is an alias. Older versions ignore it.
+        # Django reads no settings if there is an alias.
         super().__init__(host="localhost", alias="postroom")
         self.connection: Any = self
 

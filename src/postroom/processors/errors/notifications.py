@@ -57,8 +57,7 @@ def announce(about: About) -> None:
 
 def send_mail(mail: NotificationMail) -> None:
     """Sends the mail with the project's default backend. Raises what that raises."""
-    # ``mailers`` is new in Django 6.1.
-    backend = django_mail.mailers.default if hasattr(django_mail, "mailers") else django_mail.get_connection()
+    backend = django_mail.mailers.default
     if isinstance(backend, smtp.EmailBackend) and backend.timeout is None:
         backend.timeout = SMTP_TIMEOUT  # Otherwise only the kill of the process would end the wait.
     backend.send_messages([django_mail.EmailMultiAlternatives(mail.subject, mail.body, to=_recipients())])

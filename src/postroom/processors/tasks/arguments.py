@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from copy import copy
 from typing import Any
 
-from .api import TaskContext, TaskResult
+from django.tasks import TaskContext, TaskResult
 
 
 def arguments_for_call(result: TaskResult[Any, Any]) -> tuple[Sequence[Any], dict[str, Any]]:

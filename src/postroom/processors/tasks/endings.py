@@ -6,11 +6,12 @@ If the call of ``on_buried`` is lost, the result stays unfinished.
 import logging
 
 from django.core.exceptions import SuspiciousOperation
+from django.tasks import TaskResultStatus
+from django.tasks.signals import task_finished
 from django.utils import timezone
 
 from postroom.django.toolkit import on_primary
 
-from .api import TaskResultStatus, task_finished
 from .models import StoredResult
 from .queues import task_queues
 from .results import load, save, to_task_error

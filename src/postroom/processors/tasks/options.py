@@ -1,4 +1,4 @@
-"""The options that ``@task`` passes on to its backend, in Django 6.1 and in the package ``django-tasks``.
+"""The options that ``@task`` passes on to its backend.
 
 Django's own backends refuse them. In a shared queue, a task that a schedule in the database starts has the backend's
 ``timeout`` and ``expires``.
@@ -12,8 +12,11 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, Final, Self, cast
 
+from django.tasks import Task
+from django.tasks.exceptions import InvalidTask
+
 from postroom import RetryRule
-from postroom.django.toolkit import did_you_mean, signature
+from postroom.django.toolkit import did_you_mean
 from postroom.errors import DeclarationError
 from postroom.extend import (
     OPTIONS,
@@ -22,8 +25,6 @@ from postroom.extend import (
     option_names,
 )
 
-from . import api
-from .api import InvalidTask, Task
 from .keys import KEY_OPTIONS, ArgumentKey, Key
 
 Rules = Mapping[type[Exception], RetryRule]
@@ -45,11 +46,6 @@ WHOLE_QUEUE_OPTIONS: Final = (
     "dedicated",
 )
 """The options that count all tasks of a queue together. A backend with one of them keeps its shared queues."""
-
-TASKS_TAKE_OPTIONS: Final = any(
-    parameter.kind is parameter.VAR_KEYWORD for parameter in signature(api.task).parameters.values()
-)
-"""Whether ``@task`` passes options on to its backend. That of Django 6.0 does not."""
 
 
 @dataclass(frozen=True, kw_only=True)

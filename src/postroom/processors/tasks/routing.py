@@ -4,9 +4,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from django.tasks.exceptions import InvalidTask
+
 from postroom.extend import Route, find_route
 
-from .api import InvalidTask
 from .calls import TaskCall, own_queue_name, queue_for
 from .discovery import task_paths
 from .options import PostroomTask, defined_task

@@ -1,14 +1,14 @@
-"""Django 6 and the backport ``django_tasks`` have separate signals, and a project may listen to either."""
+"""Django and the backport ``django_tasks`` have separate signals, and a project may listen to either."""
 
 import logging
 import sys
 from typing import Any, Final
 
 from django.dispatch import Signal
+from django.tasks import Task
+from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from postroom.django.receivers import receivers_of
-
-from .api import Task, task_enqueued, task_finished, task_started
 
 _NAMES: Final = {task_enqueued: "task_enqueued", task_started: "task_started", task_finished: "task_finished"}
 _BUILT_IN_MODULES: Final = ("django.tasks.signals", "django_tasks.signals", __name__)

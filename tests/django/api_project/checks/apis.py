@@ -3,14 +3,9 @@
 from datetime import UTC, datetime, timedelta
 from types import ModuleType
 
-import django
+from django.tasks.exceptions import TaskResultDoesNotExist
 from shop import celery_tasks, flows, jobs
 from shop.tasks import own_queues, shared_queue
-
-if django.VERSION < (6,):
-    from django_tasks.exceptions import TaskResultDoesNotExist
-else:
-    from django.tasks.exceptions import TaskResultDoesNotExist
 
 
 class Jobs:

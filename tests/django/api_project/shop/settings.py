@@ -3,8 +3,6 @@
 import os
 from pathlib import Path
 
-import django
-
 DATA = Path(os.environ["PROJECT_DATA"])
 
 SECRET_KEY = "for tests"
@@ -16,7 +14,6 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "postroom.django",
     "postroom.processors.tasks",
-    *(["django_tasks"] if django.VERSION < (6,) else []),
     "shop",
 ]
 MIDDLEWARE = [

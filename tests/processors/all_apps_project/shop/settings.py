@@ -3,8 +3,6 @@
 import json
 import os
 
-import django
-
 SECRET_KEY = "for tests"
 INSTALLED_APPS = [
     "django.contrib.auth",
@@ -19,7 +17,6 @@ INSTALLED_APPS = [
     "postroom.processors.push",
     "postroom.processors.slow_queries",
     "postroom.processors.tasks",
-    *(["django_tasks"] if django.VERSION < (6,) else []),
     "shop",
 ]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

@@ -1,12 +1,7 @@
-import django
+from django.tasks import task
 
 from .models import Order
 from .steps import work_on
-
-if django.VERSION < (6,):
-    from django_tasks import task
-else:
-    from django.tasks import task
 
 
 @task

@@ -8,8 +8,9 @@ from functools import partial
 from itertools import product
 from unittest.mock import patch
 
-import django
 import pytest
+from django.tasks import task, task_backends
+from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 
 from postroom import BatchWorker, Queue, Worker, assign_queue, flow, job, zulip
@@ -23,14 +24,12 @@ from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError
 from postroom.processors.email import workers as email_workers
 from postroom.processors.tasks import queues, workers
-from postroom.processors.tasks.api import InvalidTask, task, task_backends
 from postroom.processors.tasks.options import WHOLE_QUEUE_OPTIONS
 from testbed.option_examples import EXAMPLES
 
 pytestmark = pytest.mark.usefixtures("postroom")
 
 BACKEND = "postroom.processors.tasks.PostroomBackend"
-TASKS_TAKE_OPTIONS = django.VERSION[:2] != (6, 0)
 
 STARTING_POINTS = [
     size | others
@@ -107,8 +106,6 @@ def advised_task(task: str = "") -> None: ...
 
 
 def declare_task(project, *, is_discovered=True):
-    if project.decorator and not TASKS_TAKE_OPTIONS:
-        raise InvalidTask("Django 6.0 passes no options to a task")
     alias = "first" if project.second_backend is None else "second"
     options = {"first": project.backend, "second": project.second_backend or {}}
     with (
@@ -298,7 +295,6 @@ def test_the_hint_about_an_option_beside_queue_per_task_can_be_followed(name):
     load(declare_task, Project(backend=options))
 
 
-@pytest.mark.skipif(not TASKS_TAKE_OPTIONS, reason="Django 6.0 passes no options to a task")
 @pytest.mark.parametrize(
     ("backend", "advice", "edit"),
     [

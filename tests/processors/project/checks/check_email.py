@@ -18,7 +18,6 @@ from smtplib import SMTPAuthenticationError, SMTPDataError
 from typing import Any
 from uuid import uuid4
 
-import django
 import msgspec
 import pytest
 from django.core import mail
@@ -739,7 +738,7 @@ def test_jobs_that_are_enqueued_now_and_then_send_single_mails(single_subjects):
 
 
 def test_a_flood_of_error_reports_is_a_mailing(single_subjects, settings, client):
-    settings.ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
+    settings.ADMINS = ["ops@example.com"]
     logger = logging.Logger("shop")
     logger.addHandler(AdminEmailHandler())
     for _ in range(8):
@@ -757,7 +756,6 @@ def test_a_message_with_its_own_message_method_keeps_its_content(postroom: Any, 
     assert b"Signature: Ada" in sent_mail.message().as_bytes()
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="older versions have no MAILERS")
 def test_mail_is_sent_with_the_setting_mailers(server: MailServer, postroom: Any, settings: Any) -> None:
     use_mailers(
         settings,
@@ -772,7 +770,6 @@ def test_mail_is_sent_with_the_setting_mailers(server: MailServer, postroom: Any
     assert len(server.received) == 2
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="older versions have no MAILERS")
 def test_mail_goes_through_the_chosen_mailer(server: MailServer, postroom: Any, settings: Any) -> None:
     ours, here = "postroom.processors.email.EmailBackend", {"host": "127.0.0.1", "port": server.port}
     use_mailers(
@@ -801,8 +798,6 @@ def test_mail_goes_through_the_chosen_mailer(server: MailServer, postroom: Any, 
 def customers_server(request: pytest.FixtureRequest, server: MailServer, settings: Any) -> Iterator[MailServer]:
     """A second server beside the site's, with each way to configure that."""
     if request.param == "MAILERS":
-        if django.VERSION < (6, 1):
-            pytest.skip("older versions have no MAILERS")
         own = {"OPTIONS": {"host": "127.0.0.1", "port": server.port}}
         use_mailers(settings, {"default": {"BACKEND": settings.EMAIL_BACKEND}, "smtp": own})
     with MailServer() as other:
@@ -865,10 +860,10 @@ def test_notifications_that_share_headers_get_their_own_links_and_are_not_change
 
 def test_a_worker_cannot_send_with_the_queue(settings: Any) -> None:
     assert check_backends() == []
-    if django.VERSION < (6, 1):
-        settings.EMAIL_QUEUE_BACKEND = settings.EMAIL_BACKEND
-    else:
-        use_mailers(settings, {"smtp": {"BACKEND": "postroom.processors.email.EmailBackend"}})
+    settings.EMAIL_QUEUE_BACKEND = settings.EMAIL_BACKEND
+    assert [found.id for found in check_backends()] == ["postroom.E010"]
+    del settings.EMAIL_QUEUE_BACKEND
+    use_mailers(settings, {"smtp": {"BACKEND": "postroom.processors.email.EmailBackend"}})
     assert [found.id for found in check_backends()] == ["postroom.E010"]
 
 
@@ -890,7 +885,7 @@ def test_a_mail_that_cannot_be_written_is_buried_at_once(server: MailServer, pos
 
 
 def test_reports_of_errors_do_not_depend_on_the_transaction(postroom: Any, settings: Any) -> None:
-    settings.ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
+    settings.ADMINS = ["ops@example.com"]
     with transaction.atomic():
         with contextlib.suppress(IntegrityError), transaction.atomic(savepoint=False):
             raise IntegrityError
@@ -903,7 +898,7 @@ def test_reports_of_errors_do_not_depend_on_the_transaction(postroom: Any, setti
 def test_a_mail_that_may_fail_silently_follows_the_transaction_unless_it_reports_an_error(
     postroom: Any, settings: Any
 ) -> None:
-    settings.ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
+    settings.ADMINS = ["ops@example.com"]
     with transaction.atomic():
         mail.send_mail("Rolled back", "", None, ["ada@example.com"], fail_silently=True)
         mail.mail_admins("To the admins", "", fail_silently=True)
@@ -919,9 +914,8 @@ def test_a_mail_that_may_fail_silently_follows_the_transaction_unless_it_reports
 
 
 def test_the_logs_mails_to_admins_do_not_depend_on_the_transaction(postroom: Any, settings: Any) -> None:
-    settings.ADMINS = [("Ops", "ops@example.com")] if django.VERSION < (6,) else ["ops@example.com"]
-    if django.VERSION >= (6, 1):
-        use_mailers(settings, {"default": {"BACKEND": "postroom.processors.email.EmailBackend"}})
+    settings.ADMINS = ["ops@example.com"]
+    use_mailers(settings, {"default": {"BACKEND": "postroom.processors.email.EmailBackend"}})
     logger = logging.Logger("shop")
     logger.addHandler(AdminEmailHandler())
     with transaction.atomic():

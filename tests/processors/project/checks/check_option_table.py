@@ -6,8 +6,9 @@ from dataclasses import fields
 from itertools import product
 from unittest.mock import patch
 
-import django
 import pytest
+from django.tasks import Task, task_backends
+from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 from msgspec import structs
 from site_ import tasks
@@ -20,7 +21,6 @@ from postroom.errors import DeclarationError
 from postroom.extensions import flow as flow_module
 from postroom.processors.tasks import backend as backend_module
 from postroom.processors.tasks import queues, workers
-from postroom.processors.tasks.api import InvalidTask, Task, task_backends
 from postroom.processors.tasks.options import PER_CALL_OPTIONS, PostroomTask, TaskRetryRules, running_task
 from testbed.option_examples import EXAMPLES, PREREQUISITES
 
@@ -88,8 +88,6 @@ def declare_backend(name, options):
 
 
 def declare_task(name, options):
-    if django.VERSION[:2] == (6, 0):
-        pytest.skip("Django 6.0 passes no options to a task")
     if name == "priority":
         pytest.skip("Django's own argument has this name")
     if name not in PER_CALL_OPTIONS:
@@ -180,7 +178,6 @@ def test_the_fields_of_a_task_are_its_options():
     assert own_fields == set(option_names(Api.TASK))
 
 
-@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options to a task")
 def test_an_expired_task_fails_without_running(postroom, db):
     result = tasks.task(expires=1e-6)(tasks.add.func).enqueue(1)
     postroom.drain(raises=False)

@@ -5,10 +5,12 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
-import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import OperationalError, connection, transaction
+from django.tasks import TaskResultStatus, task_backends
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone, translation
 from site_ import tasks  # type: ignore[import-not-found]
@@ -20,15 +22,6 @@ from postroom.errors import WrongPayload
 from postroom.extend import find_assignment
 from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
 from postroom.processors.tasks import results
-from postroom.processors.tasks.api import (
-    InvalidTask,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    task_backends,
-    task_enqueued,
-    task_finished,
-    task_started,
-)
 from postroom.processors.tasks.models import StoredResult
 from tests.cleaning import clean_up
 
@@ -393,10 +386,6 @@ def test_a_broken_database_is_reported(postroom: Any, monkeypatch: Any, caplog: 
     assert f"the result of task {result.id} cannot be stored" in caplog.text
 
 
-passes_options_on = pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no further options")
-
-
-@passes_options_on
 @pytest.mark.parametrize(("error", "attempts"), [("value", 5), ("key", 1), ("connection", 4)])
 def test_a_task_has_its_own_retries(postroom: Any, told: list[tuple[str, str]], error: str, attempts: int) -> None:
     own, plain = tasks.fail_with.using(priority=0).enqueue(error), tasks.fail.enqueue()
@@ -407,7 +396,6 @@ def test_a_task_has_its_own_retries(postroom: Any, told: list[tuple[str, str]], 
     assert told.count(("finished", "FAILED")) == 2
 
 
-@passes_options_on
 def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
     result = tasks.fail_with.enqueue("value")
     postroom.published("tasks.default")  # this simulates the commit
@@ -416,7 +404,6 @@ def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
     assert inspected.message.headers[TIMEOUT] == 7
 
 
-@passes_options_on
 @pytest.mark.parametrize("backend", ["default", "eager"])
 @pytest.mark.parametrize(("options", "said"), [
     ({"keep_results": 0}, "give it in the backend's OPTIONS"),
@@ -431,7 +418,6 @@ def test_wrong_options_of_a_task_are_refused(backend: str, options: dict[str, An
         tasks.task(backend=backend, **options)(tasks.add.func)
 
 
-@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options to a task")
 def test_a_task_with_retry_for_fails_once_at_the_end_of_its_period(
     postroom: Any, told: list[tuple[str, str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -460,7 +446,6 @@ def test_a_cancelled_task_is_finished(postroom: Any, how: str) -> None:
     assert result.errors[-1].exception_class is Drop
 
 
-@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no options")
 @pytest.mark.parametrize(
     ("options", "runs"),
     [

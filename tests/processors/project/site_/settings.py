@@ -4,8 +4,6 @@ import importlib
 import json
 import os
 
-import django
-
 from postroom import RetryRule
 
 SECRET_KEY = "for tests"
@@ -26,7 +24,6 @@ INSTALLED_APPS = [
     "postroom.processors.errors",
     "postroom.processors.slow_queries",
     "postroom.processors.tasks",
-    *(["django_tasks"] if django.VERSION < (6,) else []),
 ]
 MIDDLEWARE = [
     "postroom.processors.slow_queries.middleware.find_slow_queries",

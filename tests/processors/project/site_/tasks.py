@@ -5,11 +5,10 @@ import signal
 import time
 from typing import Any
 
-import django
+from django.tasks import TaskContext, task
 from django.utils import translation
 
 from postroom import Bury, NeedsNewerCode, Retry, RetryRule, Secret
-from postroom.processors.tasks.api import TaskContext, task
 from postroom.processors.tasks.models import StoredResult
 
 attempts: list[int] = []
@@ -102,11 +101,9 @@ def fail_with(context: "TaskContext[Any, Any]", error: str) -> None:  # noqa: UP
     raise {"value": ValueError, "key": KeyError, "connection": ConnectionError}[error]("not today")
 
 
-# Django 6.0 passes no options on. The stubs know none either.
-if django.VERSION[:2] != (6, 0):
-    _rules = {KeyError: RetryRule(max_attempts=1)}
-    _with_options: Any = task
-    fail_with = _with_options(takes_context=True, max_attempts=5, backoff=0, timeout=7, retry_rules=_rules)(fail_with)
+_rules = {KeyError: RetryRule(max_attempts=1)}
+_with_options: Any = task  # The stubs know no options.
+fail_with = _with_options(takes_context=True, max_attempts=5, backoff=0, timeout=7, retry_rules=_rules)(fail_with)
 
 
 @task

@@ -1,7 +1,7 @@
 """Django's tasks that have their own queues."""
 
-import django
 import pytest
+from django.tasks.exceptions import InvalidTask
 from shop import elsewhere, tasks
 
 from postroom import cancel_event
@@ -16,12 +16,10 @@ from postroom.errors import WrongPayload
 from postroom.operate.health.backlog import queues_by_consumer
 from postroom.operate.queue_names import require_queues, with_parts
 from postroom.processors.tasks import PostroomBackend
-from postroom.processors.tasks.api import InvalidTask
 
 BACKEND = "postroom.processors.tasks.PostroomBackend"
 
 pytestmark = pytest.mark.usefixtures("db", "postroom")
-needs_options = pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options to a task")
 
 
 @pytest.mark.parametrize(("task", "value"), [(tasks.double, 8), (tasks.halve, 2)], ids=["sync", "async"])
@@ -81,7 +79,6 @@ def test_priorities_take_precedence():
     assert [registry.find_assignment(queue).options.priority for queue in queues] == [1, 1, 0, -1]
 
 
-@needs_options
 def test_a_deployment_separates_dedicated_and_excluded_tasks():
     dedicated = registry.find_assignment("task.shop.tasks.convert").queue.name
     consumers = queues_by_consumer(["task.shop.tasks.export"])
@@ -89,7 +86,6 @@ def test_a_deployment_separates_dedicated_and_excluded_tasks():
     assert not {dedicated, "task.shop.tasks.export"} & set(consumers["shared"])
 
 
-@needs_options
 @pytest.mark.parametrize("task", [tasks.bill, tasks.refund], ids=["name", "function"])
 def test_a_key_is_the_same_however_the_argument_is_passed(postroom, task):
     results = [task.enqueue(1), task.enqueue(2, 7), task.enqueue(customer=7, amount=3), task.enqueue(4, 8)]
@@ -98,20 +94,17 @@ def test_a_key_is_the_same_however_the_argument_is_passed(postroom, task):
     assert [event.message.headers[KEY] for event in events] == ["7", "7", "7", "8"]
 
 
-@needs_options
 def test_a_key_must_name_a_parameter():
     with pytest.raises(InvalidTask, match="not one of its parameters; did you mean 'number'"):
         tasks.task(limit_by="numbr")(tasks.double.func)
 
 
-@needs_options
 def test_a_limit_needs_an_own_queue_except_on_the_eager_backend():
     with pytest.raises(InvalidTask, match="for limit: remove queue_per_task"):
         tasks.task(backend="shared", limit=1)(tasks.double.func)
     assert tasks.task(backend="eager", limit=1)(tasks.double.func).enqueue(1).return_value == 2
 
 
-@needs_options
 def test_no_enqueue_escapes_a_limit():
     for task in (elsewhere.archive, tasks.export.using(priority=1), tasks.export.using(backend="shared")):
         with pytest.raises(InvalidTask, match="has limit, which the shared queue"):
@@ -132,7 +125,7 @@ def test_the_check_reports_wrong_options(options, message):
     [
         ("tasks.default", "export", "task.shop.tasks.export"),
         ("task.shop.tasks.export", "export", "task.shop.tasks.export"),
-        pytest.param("tasks.gpu.low", "export", "task.shop.tasks.export", marks=needs_options),
+        ("tasks.gpu.low", "export", "task.shop.tasks.export"),
         ("tasks.default", "render", "tasks.default"),
         ("task.shop.tasks.sweep", "sweep", "tasks.shared.default"),
     ],

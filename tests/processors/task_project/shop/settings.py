@@ -2,12 +2,8 @@
 
 import os
 
-import django
-
 SECRET_KEY = "for tests"
 INSTALLED_APPS = ["postroom.django", "postroom.django.schedules", "postroom.processors.tasks", "shop"]
-if django.VERSION < (6,):
-    INSTALLED_APPS.append("django_tasks")
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",

@@ -4,8 +4,7 @@ from datetime import date
 from typing import TYPE_CHECKING
 
 from django.contrib.auth.models import User
-
-from postroom.processors.tasks.api import task
+from django.tasks import task
 
 if TYPE_CHECKING:
     from decimal import Decimal

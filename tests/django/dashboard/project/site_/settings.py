@@ -1,7 +1,5 @@
 """A small project that has the dashboard."""
 
-import django
-
 SECRET_KEY = "for tests"
 ALLOWED_HOSTS = ["*"]
 ROOT_URLCONF = "site_.urls"
@@ -15,7 +13,6 @@ INSTALLED_APPS = [
     "postroom.django.schedules",
     "postroom.processors.email",
     "postroom.processors.tasks",
-    *(["django_tasks"] if django.VERSION < (6,) else []),
 ]
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",

@@ -1,6 +1,6 @@
 """A task of Django's, which the dashboard names by its function."""
 
-from postroom.processors.tasks.api import task
+from django.tasks import task
 
 
 @task

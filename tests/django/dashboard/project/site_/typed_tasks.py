@@ -3,8 +3,9 @@
 from enum import IntEnum
 from typing import Literal
 
+from django.tasks import task
+
 from postroom import Run
-from postroom.processors.tasks.api import task
 
 calls = []
 

@@ -1,14 +1,9 @@
-import django
 from django.conf import settings
-
-if django.VERSION < (6,):
-    from django_tasks import task
-else:
-    from django.tasks import task
+from django.tasks import task
 
 
 def if_supported(**options):
-    return options if settings.QUEUE_PER_TASK and django.VERSION[:2] != (6, 0) else {}
+    return options if settings.QUEUE_PER_TASK else {}
 
 
 @task
