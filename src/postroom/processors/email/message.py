@@ -35,6 +35,8 @@ class QueuedMessage(EmailMultiAlternatives):
         vars(self).update(mail.options | {name: unpack(value) for name, value in mail.typed.items()})
         self.alternatives = [EmailAlternative(*pair) for pair in self.alternatives]
         self._mail = mail
+        # A mail that was stored under Django 5.2 can have these attributes, which Django now refuses.
+        self._subtypes = {kind: vars(self).pop(f"{kind}_subtype", kind) for kind in ("mixed", "alternative")}
 
     def message(self, **kwargs: Any) -> Any:
         """Returns the MIME message, with the payload's Date and Message-ID unless the application has set its own.
@@ -49,9 +51,21 @@ class QueuedMessage(EmailMultiAlternatives):
             headers[name] = (_UnfoldedHeader if name == _UnfoldedHeader.name else str)(original_headers[name])
         self.extra_headers = headers
         try:
-            return super().message(**kwargs)
+            message = super().message(**kwargs)
         finally:
             self.extra_headers = original_headers
+        self._restore_subtypes(message)
+        return message
+
+    def _restore_subtypes(self, message: Any) -> None:
+        """Gives the containers of the attachments and of the alternatives the subtypes that the mail was stored
+        with."""
+        containers = {"mixed": message} if self.attachments else {}
+        if self.alternatives:
+            containers["alternative"] = message.get_payload(0) if self.attachments else message
+        for kind, container in containers.items():
+            if self._subtypes[kind] != kind:
+                container.replace_header("Content-Type", f"multipart/{self._subtypes[kind]}")
 
 
 class _UnfoldedHeader(str):

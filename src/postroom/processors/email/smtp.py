@@ -31,5 +31,4 @@ class _RecordingBackend(SMTPBackend):
         self.connection: Any = self
 
     def sendmail(self, sender: str, recipients: list[str], content: bytes) -> None:
-        # Before Django 6, the addresses can include display names.
-        self.sent = parseaddr(sender)[1], [parseaddr(recipient)[1] for recipient in recipients], content
+        self.sent = sender, recipients, content

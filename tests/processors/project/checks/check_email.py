@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from email import message_from_bytes
 from email.errors import MessageError
 from email.mime.image import MIMEImage
 from pathlib import Path
@@ -39,8 +40,10 @@ from postroom.processors.email import connections, keep, mail_refused, mail_sent
 from postroom.processors.email.checks import check_backends
 from postroom.processors.email.keep import expired
 from postroom.processors.email.mailer import Mailer
+from postroom.processors.email.message import QueuedMessage
 from postroom.processors.email.models import StoredMail, Unsubscribed
-from postroom.processors.email.queues import Mail, bulk_emails, emails
+from postroom.processors.email.queues import Mail, OutgoingAttachment, bulk_emails, emails
+from postroom.processors.email.smtp import render_for_smtp
 from postroom.processors.email.throttle import Throttle
 from testbed.mail_api import MailApi, Reply
 from testbed.postfix import postfix
@@ -999,3 +1002,30 @@ def test_a_mail_is_described_by_its_recipients_and_subject(only, shown):
     preview = msgspec.json.encode(mail)[:PREVIEW_SIZE]
     assert str(describe_call("email", "", preview, with_payload=True)) == f'email(to=[{shown}], subject="Hello", …)'
     assert str(describe_call("email", "", preview, with_payload=False)) == "email"
+
+
+@pytest.mark.parametrize(
+    ("options", "types"),
+    [
+        ({"mixed_subtype": "related"}, ["multipart/related", "multipart/alternative"]),
+        ({"alternative_subtype": "related"}, ["multipart/mixed", "multipart/related"]),
+    ],
+)
+def test_a_mail_that_was_stored_under_django_5_2_keeps_its_subtypes(options, types):
+    stored = Mail(
+        "<1@example.com>",
+        to=["ada@example.com"],
+        sender="shop@example.com",
+        body="Hello",
+        alternatives=[("<img src='cid:logo'>", "text/html")],
+        attachments=[OutgoingAttachment(part=MIMEImage(b"GIF89a", "gif").as_bytes())],
+        options=options,
+    )
+    _, _, content = render_for_smtp(QueuedMessage(stored))
+    parts = message_from_bytes(content).walk()
+    assert [part.get_content_type() for part in parts] == [*types, "text/plain", "text/html", "image/gif"]
+
+
+def test_an_address_with_a_literal_domain_stays_in_the_envelope():
+    _, recipients, _ = render_for_smtp(EmailMessage("Hi", "", "shop@example.com", ["Ada <ada@[192.0.2.1]>"]))
+    assert recipients == ["ada@[192.0.2.1]"]
