@@ -149,6 +149,35 @@ queue_json_publish("work" if hasattr(work, "enqueue") else "q", {{"content": 1}}
 """)
 
 
+@pytest.mark.parametrize(
+    ("alias", "problem"),
+    [
+        ("list[Unknown]", "cannot be read.*'Unknown' is not defined"),
+        ("list[Content] | int", "the type alias Content contains itself"),
+    ],
+)
+def test_an_unusable_alias_is_refused_for_a_parameter(load: Load, alias: str, problem: str) -> None:
+    with pytest.raises(DeclarationError, match=problem):
+        load(f"type Content = {alias}\n@job\ndef work(content: Content): ...")
+
+
+@pytest.mark.parametrize("alias", ["list[Unknown]", "list[Content] | int"])
+def test_a_step_runs_although_its_result_has_an_unusable_alias(load: Load, room: Room, alias: str) -> None:
+    app = load(f"""
+type Content = {alias}
+
+def fetch() -> Content:
+    return [[1]]
+
+@flow
+def collect(run):
+    seen[:] = run.step(fetch)
+""")
+    app.collect.enqueue()
+    room.drain()
+    assert app.seen == [[1]]
+
+
 def test_a_local_type_is_read_beside_an_unknown_name(room: Room) -> None:
     scope: dict[str, object] = {}
     source = "def declare():\n Number = int\n def add(n: Number) -> Unknown: ...\n return add\nadd = declare()"

@@ -9,7 +9,7 @@ import inspect
 from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from types import SimpleNamespace, UnionType
-from typing import Annotated, Any, ForwardRef, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ForwardRef, TypeAliasType, get_args, get_origin, get_type_hints
 
 from postroom.errors import DeclarationError
 
@@ -70,9 +70,14 @@ def _evaluate(annotation: Any, function: Callable[..., Any]) -> Any:
     hint = get_type_hints(holder, include_extras=True)["hint"]
     # Python leaves an unknown name in the metadata of ``Annotated``, where a constraint would be ignored.
     pending = [hint]
+    aliases = set()
     while pending:
         part = pending.pop()
         pending += get_args(part)
+        alias = get_origin(part) or part
+        if isinstance(alias, TypeAliasType) and alias not in aliases:
+            aliases.add(alias)
+            pending.append(alias.__value__)  # Python evaluates an alias only when it is asked.
         for metadata in getattr(part, "__metadata__", ()):
             if isinstance(metadata, ForwardRef):
                 _evaluate(metadata, function)

@@ -5,6 +5,8 @@ from importlib import import_module
 from types import NoneType, UnionType
 from typing import Any, Final, get_args, get_origin
 
+from postroom.errors import DeclarationError
+
 from .records import is_pydantic
 from .secret import Secret, is_secret_type, mentions_secret
 
@@ -59,8 +61,14 @@ def typed_dict_for_pydantic(name: str, fields: Mapping[str, Any]) -> Any:
     return typed_dict
 
 
-def _needs_pydantic(annotation: Any) -> bool:
-    """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate."""
+def _needs_pydantic(annotation: Any, enclosing: tuple[Any, ...] = ()) -> bool:
+    """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate. Raises
+    DeclarationError for an alias that contains itself, which msgspec cannot read."""
+    if any(annotation is outer for outer in enclosing):
+        raise DeclarationError(
+            f"the type alias {annotation} contains itself, which cannot be checked: write Any for the inner "
+            "occurrence, or use a dataclass"
+        )
     if hasattr(annotation, "__get_pydantic_core_schema__") and annotation is not Secret:
         return True
     alias_target = getattr(annotation, "__value__", annotation)
@@ -68,7 +76,7 @@ def _needs_pydantic(annotation: Any) -> bool:
         return True
     if type(annotation).__module__.startswith(("pydantic", "annotated_types")):
         return True
-    return any(map(_needs_pydantic, get_args(alias_target)))
+    return any(_needs_pydantic(argument, (*enclosing, annotation)) for argument in get_args(alias_target))
 
 
 def adapter_for_json(annotation: Any) -> Any:
