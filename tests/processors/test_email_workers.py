@@ -250,10 +250,14 @@ def test_a_refused_report_is_not_reported_by_mail(site, workers):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flags", [(), ("--processes", "2", "--threads", "8")])
-def test_both_queues_together_keep_to_the_rate(site, flags):
+@pytest.mark.parametrize(
+    ("code", "flags"),
+    [(f"{BULK.format(40)}\n{LOOP.format(40)}", ()), (LOOP.format(80), ("--processes", "2", "--threads", "8"))],
+    ids=["both queues in one process", "one queue in a pool of two"],
+)
+def test_a_worker_keeps_to_the_rate(site, code, flags):
     site.configure("EMAIL_QUEUE_RATE = 20")
-    site.run(f"{BULK.format(40)}\n{LOOP.format(40)}")
+    site.run(code)
     site.start("worker", *flags)
     site.wait_for(80)
     arrivals = sorted(mail.at for mail in site.server.received)
