@@ -250,8 +250,8 @@ def test_concurrent_async_requests_use_bounded_threads_and_memory(stage: Stage, 
     before = memory()
     replies = asyncio.run(all_of_them())
     assert [reply["n"] for reply in replies] == list(range(count))
-    names = sorted(thread.name for thread in started - already)
-    assert len(names) <= (os.cpu_count() or 1) + 4, names  # those of asyncio's executor
+    names = [thread.name for thread in started - already if not thread.name.startswith("asyncio_")]
+    assert len(names) <= 2, names  # A service thread of the process may start at any time.
     gc.collect()
     assert memory() - before < 60_000_000
 
