@@ -12,6 +12,7 @@ import contextlib
 import gc
 import importlib
 import json
+import multiprocessing.process
 import os
 import pkgutil
 import runpy
@@ -160,6 +161,7 @@ def _serve(control: socket.socket) -> None:
     with os.fdopen(request_fd) as file:
         arguments, cwd, env = json.load(file)
     os.chdir(cwd)
+    multiprocessing.process.ORIGINAL_DIR = cwd  # Its children look for the script there.
     os.environ.clear()
     os.environ.update(env)
     time.tzset()

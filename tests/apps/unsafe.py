@@ -1,9 +1,9 @@
 """Jobs that change their whole process."""
 
+import ctypes
 import importlib
 import os
 import signal
-import sys
 import threading
 import time
 from pathlib import Path
@@ -88,10 +88,10 @@ def complains() -> None:
 
 @job("audits")
 def audits() -> None:
-    # Python checks the type of an event's name only if there is an audit hook.
+    # Python decodes the arguments of an event only if there is an audit hook.
     try:
-        sys.audit(0)  # type: ignore[arg-type]
-    except TypeError:
+        ctypes.pythonapi.PySys_Audit(b"probe", b"s", b"\xff")
+    except UnicodeDecodeError:
         note("hooks", n=True)
     else:
         note("hooks", n=False)

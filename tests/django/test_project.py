@@ -54,7 +54,8 @@ def test_the_eager_runner_makes_every_test_eager(site: Site, processes: int) -> 
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(site.data / "default.db")}
     site.env["PROJECT_DATABASES"] = json.dumps({"default": database})
     runner = "--testrunner=postroom.testing.django.EagerRunner"
-    result = site.python("manage.py", "test", "-p", "check_eager.py", runner, f"--parallel={processes}")
+    arguments = ["test", str(PROJECT), "-p", "check_eager.py", runner, f"--parallel={processes}"]
+    result = site.python(str(PROJECT / "manage.py"), *arguments, cwd=site.data)  # Django leaves its clones there.
     assert result.returncode == 0, result.stderr
     assert "Ran 14 tests" in result.stderr
 

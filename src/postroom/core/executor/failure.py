@@ -1,6 +1,7 @@
 """Converts a handler's exception into the outcome that is sent to the consumer."""
 
 import os
+import traceback
 from collections.abc import Mapping
 from typing import Final
 
@@ -70,7 +71,7 @@ def failure(
         cause = deciding_error(error, rules)
         kind = _kind_of(cause)
         info = exception_text.info(cause) if kind is FailureKind.FAILED else _reason_of(cause)
-        if type(cause).__name__ == "BdbQuit" and not os.isatty(0):
+        if _has_quit_debugger(cause) and not os.isatty(0):
             info = ErrorInfo("bdb.BdbQuit", "the debugger has no terminal: run postroom worker --reload in one")
         rule = rule_for(cause, rules)
         after = 0.0
@@ -107,6 +108,14 @@ def failure(
     except BaseException as broken:  # noqa: BLE001 - Reading the exception may raise anything.
         info = ErrorInfo(type(error).__name__, f"(it cannot be shown: reading it raised {type(broken).__name__})")
         return Failed(FailureKind.FAILED, info, "", 0.0, seconds, queue=queue, places=[place])
+
+
+def _has_quit_debugger(error: BaseException) -> bool:
+    """Returns whether pdb has raised the error. It exits after ``breakpoint()``, and otherwise raises BdbQuit."""
+    if isinstance(error, SystemExit):
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        return bool(frames) and frames[-1].f_globals.get("__name__") == "pdb"
+    return type(error).__name__ == "BdbQuit"
 
 
 def _kind_of(error: BaseException) -> FailureKind:
