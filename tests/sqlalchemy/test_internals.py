@@ -48,14 +48,13 @@ def test_the_extra_declares_the_lowest_version() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["2.0.23"])
+@pytest.mark.parametrize("version", ["2.0.44"])
 def test_an_older_version_is_refused_by_name(version: str) -> None:
     script = f"""
 import sqlalchemy
 sqlalchemy.__version__ = {version!r}
-del sqlalchemy.SingletonThreadPool  # these versions have it only in sqlalchemy.pool
 from postroom.sqlalchemy import bind
 bind(sqlalchemy.create_engine("sqlite://"))
 """
     stderr = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True).stderr
-    assert f"needs SQLAlchemy 2.0.24 or newer, and {version} is installed" in stderr
+    assert f"needs SQLAlchemy 2.1 or newer, and {version} is installed" in stderr

@@ -117,7 +117,6 @@ def has_ended(task: Task, request: dict[str, Any], among: Collection[str] = OUTC
 def fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
     """Stores a task's failure, fails its chain and its chord, calls its errbacks and sends ``task_failure``. It calls
     the task's handlers only for the errors for which Celery does. Raises if the backend or the broker fails."""
-    error = _storable(task.backend, error)
     context = Context(request)
     info = _info_of(error)
     if isinstance(error, ResultNotStored):  # its successors are running
@@ -187,17 +186,6 @@ def _exception_of(task: Task, last_error: str) -> BaseException:
     stored = {"exc_module": module or "builtins", "exc_type": name, "exc_message": [info.message]}
     error: BaseException = task.backend.exception_to_python(stored)
     return error
-
-
-def _storable(backend: Any, error: BaseException) -> BaseException:
-    """Returns the error, or an Exception of the same name if the backend cannot encode it. Celery 5.5 can only pickle
-    a BaseException such as ``asyncio.CancelledError``."""
-    if isinstance(error, Exception) or backend.serializer == "pickle":
-        return error
-    if backend.encode_result(error, states.FAILURE) is not error:
-        return error
-    substitute: Exception = type(type(error).__name__, (Exception,), {})(*error.args)
-    return substitute
 
 
 def _info_of(error: BaseException) -> ExceptionInfo:

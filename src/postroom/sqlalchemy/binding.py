@@ -18,7 +18,7 @@ from postroom.base.system.libraries import is_instance
 from postroom.errors import SettingsError
 from postroom.extend import current, settings
 
-from .internals import binds_of, engines_by_app
+from .internals import engines_by_app
 from .writes import writes_of
 
 if TYPE_CHECKING:
@@ -247,7 +247,7 @@ def binds_in(session: Session) -> Iterator[Engine | Connection]:
             continue
         if bind is not None:
             yield bind
-    yield from binds_of(session)
+    yield from session.binds.values()
 
 
 def _dispose_too(engine: Engine, process: int, _: Engine) -> None:

@@ -6,7 +6,7 @@ session.)
 """
 
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final
@@ -15,8 +15,6 @@ from sqlalchemy import Connection, Engine, Transaction, util
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.session import _sessions
 from sqlalchemy.util import concurrency
-
-from postroom.base.system.libraries import imported
 
 Around = Callable[[Any, Callable[[], Any]], Any]
 """Runs in the place of a method. It receives the object, and a function that calls the method."""
@@ -84,14 +82,6 @@ def savepoints_of(connection: Connection) -> Iterator[Transaction]:
         savepoint = savepoint._previous_nested
 
 
-def binds_of(session: Session) -> Iterable[Engine | Connection]:
-    """Returns what the session was given as ``binds=``. The attribute is public only from version 2.1 on."""
-    binds: Mapping[Any, Engine | Connection] = getattr(session, "binds", None) or getattr(
-        session, "_Session__binds", {}
-    )
-    return binds.values()
-
-
 # Greenlets. SQLAlchemy runs the blocking half of async objects, and their listeners, in a greenlet that can wait
 # without blocking the event loop. The public entrances need a session or a connection, and nothing public tells
 # whether the caller is inside.
@@ -106,17 +96,15 @@ async def run_in_greenlet[T](act: Callable[[], T]) -> T:
 
 
 def wait_in_greenlet[T](awaitable: Awaitable[T]) -> T:
-    result: T = (getattr(util, "await_", None) or util.await_only)(awaitable)  # version 2.0 has only the second
+    result: T = util.await_(awaitable)
     return result
 
 
 def new_greenlet(act: Callable[[], Any]) -> Any:
     """Returns a greenlet in which async connections pass each awaitable to the parent. The test fixture needs this to
     run a blocking handler on its thread and only the statements on the loop, whereas ``run_sync`` runs both there."""
-    from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
+    from greenlet import greenlet  # type: ignore[import-untyped]
 
-    if (older := imported("sqlalchemy.util._concurrency_py3k")) is not None:
-        return older._AsyncIoGreenlet(act, getcurrent())  # early releases of 2.0 accept only their own class
     return type("Caller", (greenlet,), {"__sqlalchemy_greenlet_provider__": True})(act)
 
 

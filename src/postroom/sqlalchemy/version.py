@@ -12,7 +12,7 @@ except ModuleNotFoundError as error:
         f"postroom.sqlalchemy needs SQLAlchemy: pip install 'postroom[sqlalchemy]' ({error})", name=error.name
     ) from None
 
-LOWEST: Final = (2, 0, 24)
+LOWEST: Final = (2, 1)
 
 _INSTALLED: Final = tuple(map(int, re.findall(r"\d+", sqlalchemy.__version__)[:3]))
 _TOO_OLD: Final = (
