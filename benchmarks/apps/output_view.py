@@ -20,12 +20,12 @@ RATE = 10
 
 
 def load_view(url: str):
-    """Imports the manual's files. The job is a slower one, and the application's pool has one connection, so a
-    reader that held it would stop all others."""
-    page = Path(ROOT, "docs/how-to/output.md").read_text()
+    """Imports the manual's view, and the models from its check. The job is a slower one, and the application's pool
+    has one connection, so a reader that held it would stop all others."""
     jobs = sys.modules["jobs"] = ModuleType("jobs")
     jobs.answer = stream
-    for name in ("shop", "web"):
+    for name, folder in (("shop", "tests/docs/checks"), ("web", "docs/how-to")):
+        page = Path(ROOT, folder, "output.md").read_text()
         module = sys.modules[name] = ModuleType(name)
         exec(page.partition(f"```python\n# {name}.py\n")[2].partition("```")[0], vars(module))
         if name == "shop":
