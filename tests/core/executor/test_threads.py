@@ -1,4 +1,4 @@
-"""An executor's threads end when they are idle, and a job waits if the system refuses a thread."""
+"""An executor's threads end when they are idle, and a job waits only if the system refuses a thread."""
 
 import asyncio
 import threading
@@ -7,7 +7,8 @@ import time
 import pytest
 
 from postroom.base.system.idle_threads import ShrinkingThreadPool
-from tests.core.consumer.simulated import SimulatedStage
+from postroom.core.executor.thread_safety import ProcessGuard
+from tests.core.consumer.simulated import SimulatedStage, under_both_commands
 from tests.core.consumer.stage import Stage
 
 APP = "tests.apps.thread_locals"
@@ -54,6 +55,22 @@ def test_a_job_waits_while_the_system_refuses_threads(simulated: SimulatedStage)
     time.sleep(1)
     assert simulated.ns() == [1]
     assert len({effect["pid"] for effect in simulated.effects("begin")}) == 1
+
+
+@under_both_commands
+@pytest.mark.parametrize("counts", [{"threads": 2}, {"plain": 1, "threads": 1}], ids=["one queue", "two queues"])
+def test_no_job_waits_for_a_main_thread_that_has_taken_another(
+    simulated: SimulatedStage, monkeypatch, counts
+) -> None:
+    """Both jobs arrive after the main thread has reported its last job, and before it has become idle."""
+    monkeypatch.setattr(ProcessGuard, "restore_directory", lambda _: time.sleep(1))
+    simulated.consumer("--queue", "plain", "--queue", "threads")
+    simulated.publish("threads", {"n": 0})
+    simulated.until(lambda: simulated.empty("threads"))
+    for queue, count in counts.items():
+        simulated.publish(queue, *[{"do": "gate", "n": 1}] * count)
+    time.sleep(3)
+    assert simulated.ns("begin") == [0, 1, 1]
 
 
 def test_a_call_of_an_async_job_waits_while_the_system_refuses_threads() -> None:

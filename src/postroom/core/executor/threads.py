@@ -62,7 +62,8 @@ class ThreadPool:
         self._pending: deque[QueueThreads] = deque()
         """The queues that wait for a thread."""
         self.main = None if main is None else self.add(main)
-        self._main_is_idle = True
+        self._main_queue: QueueThreads | None = None
+        """The queue that has the main thread, unless that is idle."""
         self._pending_for_main: deque[QueueThreads] = deque()
 
     def add(self, thread: OwnThread) -> HandlerThread:
@@ -77,7 +78,8 @@ class ThreadPool:
         """Returns an idle or new thread for the queue. If all are busy, returns None, and ``release`` hands the queue
         one later. It prefers a thread that last ran this queue, because its handler may have created objects that are
         bound to it."""
-        if self.main is not None and (on_main_thread or self._limit == 1):
+        lacks_main = on_main_thread and queue is not self._main_queue
+        if self.main is not None and (lacks_main or self._limit == 1):
             return self._acquire_main(queue)
         thread = None
         for idle_thread, last_queue in reversed(self._idle.items()):
@@ -142,6 +144,10 @@ class ThreadPool:
             return self._limit != 1 and not queue.is_exclusive
         return True
 
+    def is_awaited(self, thread: HandlerThread) -> bool:
+        """Returns whether this is the main thread, and a queue waits for it."""
+        return thread is self.main and bool(self._pending_for_main)
+
     def replace(self, thread: HandlerThread, queue: QueueThreads) -> None:
         """Has the queue continue on another thread. The calling ``thread`` ends, unless it is the main one."""
         with self.lock:
@@ -156,17 +162,17 @@ class ThreadPool:
                 queue.begin(successor)
 
     def _acquire_main(self, queue: QueueThreads) -> HandlerThread | None:
-        if self._main_is_idle:
-            self._main_is_idle = False
+        if self._main_queue is None:
+            self._main_queue = queue
             return self.main
         self._pending_for_main.append(queue)
         return None
 
     def release(self, thread: HandlerThread, queue: QueueThreads) -> None:
         if thread is self.main:
-            self._main_is_idle = not self._pending_for_main
-            if self._pending_for_main:
-                self._pending_for_main.popleft().begin(thread)
+            self._main_queue = self._pending_for_main.popleft() if self._pending_for_main else None
+            if self._main_queue is not None:
+                self._main_queue.begin(thread)
         elif self._pending:
             self._pending.popleft().begin(thread)
         else:
@@ -255,6 +261,11 @@ class QueueThreads:
                 has_left = self._leave(thread, work)
                 if has_left:
                     return
+            # The consumer may have promised the main thread to another queue as soon as its last event was reported.
+            if self._pool.is_awaited(thread) and self._pool.can_replace(thread, self):
+                waiting.appendleft(work)
+                self._pool.replace(thread, self)
+                return
             if not thread.is_usable:
                 waiting.appendleft(work)
                 self._replace_executor()
