@@ -108,8 +108,8 @@ def described(value):
         return value.isoformat(), value.tzinfo
     if isinstance(value, BaseModel) or is_dataclass(value):
         return type(value), described(vars(value))
-    if isinstance(value, dict):
-        return {described(key): described(item) for key, item in value.items()}
+    if isinstance(value, dict | frozendict):
+        return isinstance(value, dict), {described(key): described(item) for key, item in value.items()}
     return type(value), list(map(described, value)) if isinstance(value, list | tuple) else value
 
 
@@ -268,6 +268,14 @@ def test_values_arrive_equal_and_of_the_same_type_on_every_way(call_of, seed):
     for secret in SECRETS:
         call = call_of(parameters | secret)
         assert {way: call.outcome(way) for way in WAYS} == dict.fromkeys(WAYS, described(call.values)), parameters
+
+
+@pytest.mark.parametrize("annotation", [Any, frozendict])
+@pytest.mark.parametrize("value", [frozendict(a=1), frozendict({7: frozendict(day=NOW.date())})])
+def test_a_frozendict_stays_frozen_and_keeps_its_types(call_of, annotation, value):
+    call = call_of({"first": (annotation, value)})
+    ways = ["enqueue", "job_as_step", "parallel_step", "flow_arguments", "step_result", "parallel_result"]
+    assert {way: call.outcome(way) for way in ways} == dict.fromkeys(ways, described(call.values))
 
 
 @pytest.mark.parametrize("secret", SECRETS[:2], ids=["alone", "with a secret"])

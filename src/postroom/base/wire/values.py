@@ -76,6 +76,8 @@ def with_sorted_sets(value: Any) -> Any:
             value[:] = map(with_sorted_sets, value)
     elif isinstance(value, dict):
         value.update({key: with_sorted_sets(item) for key, item in value.items()})
+    elif isinstance(value, frozendict):
+        return frozendict(with_sorted_sets(dict(value)))
     elif type(value) is tuple:
         return tuple(map(with_sorted_sets, value))
     elif not isinstance(value, tuple):

@@ -7,7 +7,7 @@ a container is an object with these keys:
 
 * ``".name"`` or ``".0"`` has the note of one part, and ``"*"`` that of all parts.
 * ``"keys"`` has the note for the list of a mapping's keys.
-* ``"as"`` names the type of a set.
+* ``"as"`` names the type of a set, or is ``"frozendict"``.
 """
 
 from collections import defaultdict
@@ -179,7 +179,9 @@ def _note_containers(
     note = {}
     if is_set and isinstance(arriving[0], list) and expected.is_open:
         note["as"] = "set" if isinstance(sent[0], set) else "frozenset"
-    if isinstance(sent[0], Mapping) and isinstance(arriving[0], dict) and not expected.named_children:
+    if isinstance(sent[0], frozendict) and isinstance(arriving[0], dict) and expected.is_open:
+        note["as"] = "frozendict"
+    if isinstance(sent[0], Mapping) and isinstance(arriving[0], Mapping) and not expected.named_children:
         keys = list(map(list, sent)), list(map(list, arriving))
         note["keys"] = _note(*keys, expected.key_list, context._replace(is_in_record=False))
     if not is_record(arriving[0]) and not expected.named_children and (parts := _all_parts(sent, arriving)):
@@ -254,7 +256,7 @@ def _note_sets(
 
 def _all_parts(sent: list[Any], arriving: list[Any]) -> _Columns | None:
     """Returns the items or values of collections in one column, or None if they are few or cannot be paired."""
-    are_mappings = isinstance(sent[0], Mapping) and isinstance(arriving[0], dict)
+    are_mappings = isinstance(sent[0], Mapping) and isinstance(arriving[0], Mapping)
     are_sequences = isinstance(sent[0], _COLLECTIONS) and isinstance(arriving[0], list | tuple)
     if not (are_mappings or are_sequences) or list(map(len, sent)) != list(map(len, arriving)):
         return None
@@ -333,6 +335,8 @@ def restore_types(value: Any, data: Any, note: Any, expected: ExpectedType) -> A
     if isinstance(value, set | frozenset):
         is_rebuilt = isinstance(data, list) and "as" in note
         return restore_types(list(data), data, note, ANYTHING) if is_rebuilt else value
+    if isinstance(value, frozendict):
+        return frozendict(restore_types(dict(value), data, note, expected))
     replacements = {}
     values = list(data.values()) if isinstance(data, dict) else data
     for step, part in _parts(value).items():
@@ -342,8 +346,10 @@ def restore_types(value: Any, data: Any, note: Any, expected: ExpectedType) -> A
     value = with_parts(value, replacements)
     if "keys" in note and isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
         keys = restore_types(list(value), list(data), note["keys"], expected.key_list)
-        return dict(zip(keys, value.values(), strict=True))
-    if "as" in note and isinstance(value, list) and expected.is_open:
+        value = dict(zip(keys, value.values(), strict=True))
+    if note.get("as") == "frozendict" and isinstance(value, dict) and expected.is_open:
+        return frozendict(value)
+    if note.get("as") in _SETS and isinstance(value, list) and expected.is_open:
         with suppress(TypeError):  # The items were objects with fields.
             return _SETS[note["as"]](map(_hashable, value))
     return value
@@ -417,8 +423,10 @@ def container_key(container: Any, step: str | int) -> Any:
 
 
 def with_parts(value: Any, parts: Mapping[Any, Any]) -> Any:
-    """Returns the value with the parts at these steps replaced. Tuples are copied, and all else is changed in
-    place."""
+    """Returns the value with the parts at these steps replaced. Tuples and frozen dicts are copied, and all else
+    is changed in place."""
+    if isinstance(value, frozendict):
+        return frozendict(with_parts(dict(value), parts))
     if isinstance(value, tuple):
         steps = getattr(value, "_fields", range(len(value)))
         items = map(parts.get, steps, value, strict=False)
