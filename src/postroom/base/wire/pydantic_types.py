@@ -3,13 +3,15 @@
 from collections.abc import Mapping
 from importlib import import_module
 from types import NoneType, UnionType
-from typing import Any, Final, get_args, get_origin
+from typing import Any, Final, TypedDict, get_args, get_origin
 
 from postroom.errors import DeclarationError
 
 from .records import is_pydantic
 from .secret import Secret, is_secret_type, mentions_secret
 
+BY_NAME_OR_ALIAS: Final = {"by_alias": True, "by_name": True}
+"""The options with which pydantic accepts a field under both its name and its alias."""
 _BYTES_AS_BASE64: Final = {"val_json_bytes": "base64"}
 
 
@@ -44,21 +46,25 @@ def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
     """Returns the TypedDict by which a ``Codec`` converts named values. pydantic validates it if one of the fields
     needs that, and otherwise msgspec."""
     if not any(map(_needs_pydantic, fields.values())):
-        return import_module("typing").TypedDict(name, fields)
+        return _typed_dict(name, fields)
     typed_dict = typed_dict_for_pydantic(name, fields)
     if mentions_secret(typed_dict) and not any(map(decoded_by_pydantic, fields.values())):
         pydantic = import_module("pydantic")
         try:
             pydantic.TypeAdapter(typed_dict)
         except pydantic.PydanticSchemaGenerationError:  # Only msgspec knows a neighbour of the secret.
-            return import_module("typing").TypedDict(name, fields)
+            return _typed_dict(name, fields)
     return typed_dict
 
 
 def typed_dict_for_pydantic(name: str, fields: Mapping[str, Any]) -> Any:
-    typed_dict = import_module("typing").TypedDict(name, fields)
+    typed_dict = _typed_dict(name, fields)
     typed_dict.__pydantic_config__ = dict(_BYTES_AS_BASE64)
     return typed_dict
+
+
+def _typed_dict(name: str, fields: Mapping[str, Any]) -> Any:
+    return TypedDict(name, fields)  # type: ignore[operator]
 
 
 def _needs_pydantic(annotation: Any, enclosing: tuple[Any, ...] = ()) -> bool:
@@ -86,11 +92,3 @@ def adapter_for_json(annotation: Any) -> Any:
         return pydantic.TypeAdapter(annotation, config=_BYTES_AS_BASE64)
     except pydantic.PydanticUserError:  # It has a configuration of its own.
         return pydantic.TypeAdapter(annotation)
-
-
-def alias_options() -> dict[str, bool]:
-    """Returns the options with which pydantic accepts a field under both its name and its alias, if it can."""
-    major, minor, *_ = import_module("pydantic").VERSION.split(".")
-    if (int(major), int(minor)) < (2, 11):
-        return {}
-    return {"by_alias": True, "by_name": True}
