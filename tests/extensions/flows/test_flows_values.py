@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, StrEnum
 from functools import partial
-from typing import Literal, TypedDict
+from typing import Any, Literal, TypedDict
 from uuid import UUID
 
 import pydantic
@@ -281,6 +281,56 @@ def test_a_corrected_annotation_reads_a_lost_result(postroom, value, corrected, 
     else:
         assert status.state == "dead"
         assert ("present annotation cannot read it either" in status.error) == has_json
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda result: result, lambda result: {"answers": [result]}], ids=["bare", "nested"]
+)
+def test_a_step_does_not_begin_with_a_lost_result(postroom, wrap):
+    annotation = "Unknown"
+
+    def tell(answer):
+        do(f"told {answer!r}")
+
+    sell = flow("shop")(lambda run: run.step(tell, wrap(run.step(returning(annotation, Refused("no"))))))
+    flow_id = sell.enqueue()
+    postroom.drain(raises=False)
+    assert "is done, but its result cannot be used" in sell.status(flow_id).error
+    annotation = Refused
+    requeue("shop")
+    postroom.drain()
+    assert effects == ["charged", f"told {wrap(Refused('no'))!r}"]
+
+
+def pack(goods: Receipt | list[Gift] | Answer, item: Item):
+    do("packed")
+
+
+@pytest.mark.parametrize("is_parallel", [False, True])
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [(Receipt, {"total": 1, "items": [{"number": 2}]}), (list[Gift], [{"card": "hello"}]), (Answer, "no")],
+)
+def test_a_step_is_recognized_after_its_argument_has_become_an_object(postroom, annotation, value, is_parallel):
+    """The step that returns the argument gets its annotation while the flow waits."""
+    annotations = [Any]
+
+    @flow(max_attempts=1)
+    def sell(run):
+        result = run.step(returning(annotations[-1], value))
+        if is_parallel:
+            run.all(partial(pack, result, Item(number=7)))
+        else:
+            run.step(pack, result, Item(number=7))
+        run.wait_for("go")
+        return result != value
+
+    flow_id = sell.enqueue()
+    postroom.drain()
+    annotations.append(annotation)
+    notify_flow(sell, flow_id, "go")
+    assert sell.result(flow_id) is True
+    assert effects == ["charged", "packed"]
 
 
 def name_types(*days: date, **urls: pydantic.HttpUrl) -> list[str]:

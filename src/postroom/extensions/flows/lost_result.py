@@ -16,6 +16,7 @@ import msgspec
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import RecordedClasses, from_plain_json, recognize
+from postroom.base.wire.records import fields_of
 from postroom.base.wire.stand_ins import has_stand_in
 from postroom.base.wire.values import ANY, StoredValue, Unfaithful, ValueType
 from postroom.errors import DeclarationError
@@ -108,6 +109,23 @@ def _recovered(step: str, result_type: ValueType, body: bytes, problem: str) -> 
             problem += f". The present annotation cannot read it either: {error}"
     advice = "Its JSON is stored, so correct the step's return annotation and requeue the flow"
     return LostResult(step, problem, f"{advice}. If the value itself is wrong, correct the step and {_REWIND}")
+
+
+def refuse_within(value: Any) -> None:
+    """Raises DeclarationError if the value is a lost result, or contains one."""
+    unvisited = [value]
+    visited: dict[int, Any] = {}  # A value may contain itself.
+    while unvisited:
+        part = unvisited.pop()
+        if type(part) is LostResult:
+            part._refuse()
+        if id(part) in visited:
+            continue
+        visited[id(part)] = part
+        if type(part) in (list, tuple):
+            unvisited += part
+        else:
+            unvisited += (part if type(part) is dict else fields_of(part)).values()
 
 
 class LostResult:

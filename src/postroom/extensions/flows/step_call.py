@@ -19,9 +19,11 @@ from .fingerprint import (
     same_fields,
     source_in,
 )
+from .former_json import forms_with_json
 from .former_secrets import choices_to_reveal
 from .functions import exists, identity_of, names_in
 from .identity import NAMED, parse_identity
+from .lost_result import refuse_within
 from .renamed_jobs import bare_name, former_locations, jobs_among
 
 _is_findable: Final = lru_cache(1000)(exists)
@@ -62,7 +64,7 @@ class StepCall:
         self.jobs = jobs_among(functions)
         self._is_all = parallel == "all"
         self._functions = functions
-        self._revealed_fields: list[dict[str, str]] | None = None
+        self._former_fields: list[dict[str, str]] | None = None
         self._fields: dict[str, str] | None = None
         self._arguments = arguments
         self._old_arguments = old_arguments
@@ -83,6 +85,11 @@ class StepCall:
         """Whether different work can have this description, because an object or a closure is involved."""
         function = parse_identity(self._function)
         return function.has_hash or function.is_local or OPAQUE in self.fields
+
+    def refuse_lost_results(self) -> None:
+        """Raises DeclarationError if an argument is a lost result, which would fail the step after it has begun."""
+        if OPAQUE in self.fields:
+            refuse_within(self._arguments)
 
     def source(self, parallel: Details = _IN_PLACE) -> StepSource:
         """Returns the description of the call for its checkpoint. ``parallel`` has the details of a step's items.
@@ -122,7 +129,7 @@ class StepCall:
             call._arguments = [(former.get(location, location), *rest) for location, *rest in self._arguments]
             call.digest = call_digest_of(call._arguments)
             call._fields = None
-            call._revealed_fields = None
+            call._former_fields = None
         else:
             call.location = former.get(self.location, self.location)
             call.identity = call.location + self.identity.removeprefix(self.location)
@@ -171,7 +178,8 @@ class StepCall:
         stored = source.read_details().fields
         if same_fields(stored, self.fields):
             return True
-        if self._revealed_fields is None:
+        if self._former_fields is None:
             choices = choices_to_reveal(self._arguments)
-            self._revealed_fields = [revealed_field_hashes(self._arguments, revealed) for revealed in choices]
-        return any(same_fields(stored, fields) for fields in self._revealed_fields)
+            self._former_fields = [revealed_field_hashes(self._arguments, revealed) for revealed in choices]
+            self._former_fields += [field_hashes(form, "") for form in forms_with_json(self._arguments)]
+        return any(same_fields(stored, fields) for fields in self._former_fields)
