@@ -85,14 +85,17 @@ def test_a_call_of_an_async_job_waits_while_the_system_refuses_threads() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("queue", ["plain", "to_thread", "sync_to_async"])
-def test_idle_threads_free_their_clients_unless_they_have_a_child(stage: Stage, queue: str) -> None:
-    stage.publish(queue, "with a child", "second", "third", "fourth")
+@pytest.mark.parametrize(("queue", "freed"), [("plain", 2), ("to_thread", 3), ("sync_to_async", 3)])
+def test_idle_threads_free_their_clients_unless_they_have_a_child(stage: Stage, queue: str, freed: int) -> None:
+    """The first plain job takes the main thread, which never ends."""
+    stage.publish(queue, "first")
     consumer = stage.consumer("--queue", queue, app=APP)
+    stage.until(lambda: stage.effects("opened"))
+    stage.publish(queue, "with a child", "third", "fourth")
     stage.until(lambda: len(stage.effects("opened")) == 4)
     stage.open_gate()
-    stage.until(lambda: len(stage.effects("closed")) >= 3)
-    assert len(stage.effects("closed")) == 3
+    stage.until(lambda: len(stage.effects("closed")) >= freed)
+    assert len(stage.effects("closed")) == freed
     stage.publish(queue, *["later"] * 4)
     stage.until(lambda: len(stage.ns()) == 8)
     assert stage.stop(consumer) == 0

@@ -69,8 +69,9 @@ def test_the_slowest_runs_are_listed_for_a_queue_and_for_one_of_its_jobs(anywher
 @pytest.mark.slow
 def test_a_job_in_a_shared_queue_has_its_own_link(stage, browser):
     stage.publish("plain", {}, headers={"postroom-name": TASK})
-    stage.consumer("--queue=plain")
+    consumer = stage.consumer("--queue=plain")
     stage.until(HistoryStore(stage.broker, HistoryOptions()).find)
+    assert stage.stop(consumer) == 0  # The link is in a table of the metrics, which may otherwise take a minute.
     (attempt,) = HistoryStore(stage.broker, HistoryOptions()).find()
     dashboard = Dashboard(stage, *APP)
     with browser.new_context() as context:
