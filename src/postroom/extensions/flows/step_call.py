@@ -23,8 +23,8 @@ from .former_json import forms_with_json
 from .former_secrets import choices_to_reveal
 from .functions import exists, identity_of, names_in
 from .identity import NAMED, parse_identity
-from .lost_result import refuse_within
 from .renamed_jobs import bare_name, former_locations, jobs_among
+lazy from .lost_result import refuse_within
 
 _is_findable: Final = lru_cache(1000)(exists)
 _IN_PLACE: Final = Details()
