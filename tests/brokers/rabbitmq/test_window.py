@@ -192,3 +192,18 @@ def test_slow_jobs_after_quick_ones_do_not_circulate(simulated, urgent_share):
     deliveries = simulated.rabbitmq.deliveries("plain") + simulated.rabbitmq.deliveries(topology.urgent("plain"))
     assert sum(deliveries[event.id] for event in events) <= 1.5 * len(events)
     assert "warning" not in simulated.log().lower()
+
+
+@on_simulated_rabbitmq
+@under_worker
+@pytest.mark.medium
+def test_the_quick_jobs_of_a_mixed_burst_do_not_make_a_worker_take_all_of_it(simulated):
+    """So many quick jobs end before the first slow one that the queue seems to have only quick ones."""
+    for _ in range(2):
+        simulated.consumer("plain", "--processes", "1", "--threads", "4")
+    warm_up(simulated)
+    durations = [0.02] * 48 + [8, 0.02] * 50
+    event_ids = simulated.publish("plain", *({"do": "wait", "seconds": seconds} for seconds in durations))
+    assert until(lambda: len(simulated.ns()) == 40 + len(durations), 300, pause=2)
+    deliveries = simulated.rabbitmq.deliveries("plain")
+    assert sum(deliveries[event_id] for event_id in event_ids) <= 1.5 * len(durations)
