@@ -51,6 +51,13 @@ class Talks(Worker[int]):
         log.info("the end")
 
 
+@assign_queue("prints_in_parts")
+def prints_in_parts(event: int) -> None:
+    print("one line", end="")
+    log.info("in between")
+    print(" in two parts")
+
+
 @assign_queue("talks_in_batches", batch_size=3, batch_seconds=0.5)
 class TalksInBatches(BatchWorker[int]):
     def consume_batch(self, events: list[int]) -> None:

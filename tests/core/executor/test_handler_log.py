@@ -74,6 +74,17 @@ def test_lines_have_time_queue_and_event(stage: Stage) -> None:
 
 @pytest.mark.medium
 @PLACES
+def test_a_printed_line_stays_whole_if_python_is_unbuffered(stage: Stage, place: tuple[str, ...]) -> None:
+    stage.publish("prints_in_parts", 7)
+    stage.start(
+        "-m", "postroom", stage.command, "--app", APP, "--queue", "prints_in_parts", *place, PYTHONUNBUFFERED="1"
+    )
+    stage.until(lambda: "in two parts" in stage.log())
+    assert "one line in two parts" in stage.log().splitlines()
+
+
+@pytest.mark.medium
+@PLACES
 @pytest.mark.parametrize("how", ["basicConfig", "a handler"])
 def test_the_applications_own_logging_wins(stage: Stage, how: str, place: tuple[str, ...]) -> None:
     stage.publish("talks", 7)

@@ -29,8 +29,10 @@ def log_to_stderr(style: LogStyle) -> HandlerLog:
     afterwards."""
     log = HandlerLog(style)
     logging.root.addHandler(log)
-    if isinstance(sys.stdout, io.TextIOWrapper):  # what a handler prints is there when it happens, not 8 kB later
-        sys.stdout.reconfigure(line_buffering=True)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # A printed line is written at once, and whole. With PYTHONUNBUFFERED, ``print`` would write each of its parts
+        # separately, and the lines of other processes could land between them.
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
     configure = logging.basicConfig
 
     @wraps(configure)
