@@ -43,11 +43,23 @@ def test_the_time_to_clear_follows_the_jobs_of_the_key_with_the_backlog(simulate
     job = getattr(importlib.import_module(APP), name)
     job.enqueue_many([(0, 2.0)] * 200)
     simulated.consumer("--queue", name, app=APP)
-    for key in range(1, 60):
+    for key in range(1, 120):
         job.enqueue(key, 0.05)
         time.sleep(0.125)
     (state,) = list_queues(broker(), [name], []).queues
-    assert state.time_to_clear == pytest.approx(190 * 2.0 / at_once, rel=0.1)
+    assert state.time_to_clear == pytest.approx(200 * 2.0 / at_once - 15, rel=0.1)
+
+
+def test_one_slow_job_does_not_make_its_whole_key_look_slow(simulated):
+    job = importlib.import_module(APP).uneven_ordered
+    job.enqueue_many([(0, 10.0), (0, 3.0)] + [(0, 0.05)] * 20)
+    simulated.consumer("--queue", "uneven_ordered", app=APP)
+    for key in range(1, 24):
+        job.enqueue(key, 0.05)
+        time.sleep(0.5)
+    (state,) = list_queues(broker(), ["uneven_ordered"], []).queues
+    assert state.figures.ready == 20
+    assert state.time_to_clear < 30
 
 
 def test_the_time_to_clear_is_unknown_behind_a_retry(simulated):

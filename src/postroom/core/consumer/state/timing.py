@@ -2,10 +2,14 @@
 
 import time
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from postroom.base.policy import prefetch
 
 from .in_flight import InFlightEvent
+
+MIN_KEY_EVENTS: Final = 5
+"""How many events of a key must have ended before their run time counts. A single one may be an outlier."""
 
 
 class Timing:
@@ -48,5 +52,5 @@ class Timing:
 
     @property
     def key_means(self) -> dict[str, float]:
-        """The recent run time of an event of each measured key, once one has ended."""
-        return {key: tally.mean for key, tally in self._key_tallies.items() if tally.mean is not None}
+        """The recent run time of an event of each measured key, once enough of them have ended."""
+        return {key: tally.mean or 0.0 for key, tally in self._key_tallies.items() if tally.done >= MIN_KEY_EVENTS}
