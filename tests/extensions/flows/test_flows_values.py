@@ -2,7 +2,7 @@
 
 import copy
 import json
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -284,7 +284,9 @@ def test_a_corrected_annotation_reads_a_lost_result(postroom, value, corrected, 
 
 
 @pytest.mark.parametrize(
-    "wrap", [lambda result: result, lambda result: {"answers": [result]}], ids=["bare", "nested"]
+    "wrap",
+    [lambda result: result, lambda result: {"answers": [result]}, lambda result: OrderedDict(answer=result)],
+    ids=["bare", "nested", "in a subclass"],
 )
 def test_a_step_does_not_begin_with_a_lost_result(postroom, wrap):
     annotation = "Unknown"

@@ -7,16 +7,13 @@ added the annotation, a replay passes an object instead, and that is still the s
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
-from itertools import combinations, islice
-from typing import Any, Final
+from typing import Any
 
 from postroom.base.wire.records import is_record
 from postroom.errors import PostroomError
 
+from .choices import choices_among
 from .functions import as_json
-
-MAX_CHOICES: Final = 64
-"""How many choices of classes are tried. That is all of them for six classes."""
 
 
 def forms_with_json(arguments: Any) -> Iterator[Any]:
@@ -24,9 +21,7 @@ def forms_with_json(arguments: Any) -> Iterator[Any]:
     classes: set[type] = set()
     with suppress(RecursionError):
         _convert_objects(arguments, lambda value: classes.add(type(value)))
-    ordered_classes = sorted(classes, key=repr)
-    choices = (choice for size in range(len(classes), 0, -1) for choice in combinations(ordered_classes, size))
-    for choice in islice(choices, MAX_CHOICES):
+    for choice in choices_among(sorted(classes, key=repr)):
         with suppress(PostroomError, RecursionError):  # An object without JSON has never been a step's result.
             yield _with_json(arguments, choice)
 

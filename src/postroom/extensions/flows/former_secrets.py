@@ -7,32 +7,25 @@ compared with a checkpoint, and never stored.
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import combinations, islice
-from typing import Any, Final
+from typing import Any
 
 from postroom.base.wire.records import fields_of
 from postroom.base.wire.secret import is_masked, is_secret_type
 
+from .choices import MAX_EXHAUSTIVE, choices_among
 from .fingerprint import Revealed
-
-MAX_SINGLE_SECRETS: Final = 6
-"""If a call has more secrets, those at the same place in the items of a list are assumed to have changed together."""
-MAX_CHOICES: Final = 2**MAX_SINGLE_SECRETS
 
 
 def choices_to_reveal(arguments: Any) -> Iterator[Revealed]:
-    """Yields each choice of the secrets that may have been plain values, beginning with all of them."""
+    """Yields each choice of the secrets that may have been plain values, beginning with all of them. If there are
+    many, those at the same place in the items of a list are assumed to have changed together."""
     by_place: defaultdict[str, list[Any]] = defaultdict(list)
     with suppress(RecursionError):
         _find_secrets(arguments, "", by_place)
     groups = list(by_place.values())
-    if sum(map(len, groups)) <= MAX_SINGLE_SECRETS:
+    if sum(map(len, groups)) <= MAX_EXHAUSTIVE:
         groups = [[secret] for group in groups for secret in group]
-    if not groups:
-        return
-    sizes = (len(groups), *range(1, len(groups)))
-    choices = (choice for size in sizes for choice in combinations(groups, size))
-    for choice in islice(choices, MAX_CHOICES):
+    for choice in choices_among(groups):
         yield {id(secret): secret for group in choice for secret in group}
 
 

@@ -122,10 +122,10 @@ def refuse_within(value: Any) -> None:
         if id(part) in visited:
             continue
         visited[id(part)] = part
-        if type(part) in (list, tuple):
+        if isinstance(part, list | tuple):
             unvisited += part
         else:
-            unvisited += (part if type(part) is dict else fields_of(part)).values()
+            unvisited += (part if isinstance(part, dict) else fields_of(part)).values()
 
 
 class LostResult:
