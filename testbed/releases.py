@@ -11,4 +11,5 @@ RELEASES = (
     "df5a5de6",
     "390a7515",
     "d9180c63c",
+    "0408accdb",
 )
