@@ -58,6 +58,7 @@ def expected() -> dict[str, list[float]]:
         "the history": [HistoryOptions().days, HistoryOptions().size / 10**9],
         "an error in the history": of("core.history.recorder", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
         "an error in a dead letter": of("base.exception_text", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
+        "the secrets that": of("base.masking.job_secrets", "MAX_FIRST", "MAX_LATEST"),
         "the arguments that": of("core.history.recorder", "MAX_PAYLOAD_BYTES"),
         "the log that": of("core.history.log_tail", "MAX_LINES", "MAX_CHARACTERS"),
         "the ids that": of("core.history.details", "MAX_ID_FIELDS") + of("core.history.attempt", "MAX_VALUES"),

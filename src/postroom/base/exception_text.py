@@ -1,5 +1,5 @@
 """Formats an exception's name, message and traceback, truncated to a limit. Reading an exception runs the
-application's code, which may raise as well."""
+application's code, which may raise as well. The secrets of the current job are masked."""
 
 import os
 import traceback as tracebacks
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from postroom.base.exception_groups import members_of, sole_cause
+from postroom.base.masking import job_secrets
 from postroom.base.wire import headers
 from postroom.base.wire.error_info import ErrorInfo
 
@@ -62,7 +63,7 @@ def name_of(error: BaseException) -> str:
 def text(error: BaseException) -> str:
     """Returns the exception's message, or a placeholder if ``str`` raises."""
     try:
-        return _truncate(str(error), MAX_ERROR_LENGTH)
+        return _truncate(job_secrets.masked(str(error)), MAX_ERROR_LENGTH)
     except BaseException as read_error:  # noqa: BLE001 - a __str__ of the user's may raise anything
         return f"(its text cannot be read: {type(read_error).__name__})"
 
@@ -92,7 +93,7 @@ def _format_traceback(error: BaseException, limit: int | None, is_hidden: Callab
         ]
         lines = ["Traceback (most recent call last):\n", *tracebacks.format_list(frames)]
         lines.append(f"{type(error).__name__}: (it cannot be shown: reading it raised {type(read_error).__name__})\n")
-    return _truncate("".join(lines), MAX_TRACEBACK_LENGTH)
+    return _truncate(job_secrets.masked("".join(lines)), MAX_TRACEBACK_LENGTH)
 
 
 def _truncate(text: str, limit: int) -> str:

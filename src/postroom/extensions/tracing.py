@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from opentelemetry import propagate, trace
 from opentelemetry.context import Context, attach, detach
 
+from postroom.base.masking import job_secrets
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.event import Event
 from postroom.base.wire.headers import name_of
@@ -74,7 +75,7 @@ def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
             if isinstance(cause, Retry | Drop):  # these are not errors
                 raise
             span.set_attribute("error.type", _error_type(cause))
-            span.record_exception(error)
+            span.record_exception(job_secrets.masked_exception(error))
             span.set_status(trace.StatusCode.ERROR, type(cause).__name__)
             raise
 

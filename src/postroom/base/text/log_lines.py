@@ -37,7 +37,7 @@ class LineFormatter(logging.Formatter):
         text, fields = self._describe(record)
         details = {}
         exception = record.exc_text
-        if record.exc_info:
+        if record.exc_info and not exception:
             exception = self.formatException(record.exc_info)
         if exception:
             details["exception"] = exception

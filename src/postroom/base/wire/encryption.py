@@ -14,12 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.masking import MASK, job_secrets
 from postroom.base.signals import NeedsNewerCode
 from postroom.errors import SettingsError
 
 from .hidden_arguments import without_hidden_arguments
 from .records import attributes_of
-from .secret import MASK, SET_A_KEY, Secret, is_masked, is_secret_type
+from .secret import SET_A_KEY, Secret, is_masked, is_secret_type, mask_content_in_errors
 
 FIELD: Final = "postroom-secret"
 MARKER: Final = b'"postroom-secret":'
@@ -240,6 +241,9 @@ def _decrypt(token: str) -> bytes:
         raise UnknownKey(
             "a secret is encrypted with a key that this process lacks: add it to the setting encryption_keys"
         ) from None
+    if job_secrets.is_in_job():  # This comes before the validation, whose errors may quote the value.
+        kind, value = msgspec.json.decode(plaintext)
+        mask_content_in_errors([value, base64.b64decode(value)] if kind == "SecretBytes" else value)
     return plaintext
 
 

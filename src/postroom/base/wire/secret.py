@@ -8,14 +8,12 @@ from contextvars import ContextVar
 from functools import lru_cache, partial
 from typing import Any, Final, get_args, get_origin
 
+from postroom.base.masking import MASK, job_secrets
 from postroom.base.system.annotations import field_types
 from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
 
 from .records import attributes_of
-
-MASK: Final = "**********"
-"""What is shown in the place of a secret. pydantic writes the same."""
 
 SET_A_KEY: Final = "set encryption_keys (POSTROOM_ENCRYPTION_KEYS) to a key from Fernet.generate_key()"
 
@@ -51,6 +49,7 @@ class Secret:
     def get_secret_value(self) -> str:
         """Returns the text."""
         _note_read(self)
+        job_secrets.note(self._value)
         return self._value
 
     def __eq__(self, other: object) -> bool:
@@ -135,6 +134,30 @@ def secrets_in(value: Any) -> Iterator[Any]:
             stack += part
         else:
             stack += attributes_of(part).values()
+
+
+def mask_in_errors(value: Any) -> None:
+    """Has the secrets in a decoded value masked in the errors and the log of the current job, if there is one."""
+    if job_secrets.is_in_job():
+        for secret in secrets_in(value):
+            if not is_masked(secret):
+                mask_content_in_errors(secret.get_secret_value())
+
+
+def mask_content_in_errors(content: Any) -> None:
+    """Does that for what a secret holds. If it is a collection or a record, each of its values is masked."""
+    parts = [content]
+    for part in parts:  # The list grows during the loop.
+        if isinstance(part, str | bytes):
+            job_secrets.note(part)
+        elif isinstance(part, dict):
+            parts += part.values()
+        elif isinstance(part, list | tuple | set | frozenset | deque):
+            parts += part
+        elif attributes := attributes_of(part):
+            parts += attributes.values()
+        elif part is not None and not isinstance(part, bool):
+            job_secrets.note(str(part))
 
 
 @contextmanager

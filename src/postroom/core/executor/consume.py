@@ -8,6 +8,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
+from postroom.base.masking import job_secrets
 from postroom.base.wire.event import Event, event_of, listening_to_done
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
@@ -68,6 +69,7 @@ def consume_batch(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
 
 def _consume_parts(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
     runner = report.runner
+    job_secrets.share_with_copies()
     if runner.has_database:
         slot.begin()
     report.scoreboard.mark_all([item.place for item in items], RUNNING)

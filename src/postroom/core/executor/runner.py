@@ -12,6 +12,7 @@ from threading import Event
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NoReturn
 
+from postroom.base.masking import job_secrets
 from postroom.base.policy.retry_rule import RetryRule, deciding_error
 from postroom.base.policy.timeouts import is_caused_by_timeout
 from postroom.base.policy.verdict import FailureKind, is_acknowledged, newer_code_reason
@@ -88,6 +89,7 @@ class QueueRunner:
             consume = self._instance.consume_batch if self.kind.is_batch else self._instance.consume
             self._set_up(self._instance.start)
             warn_about_ignored(self._instance, name, self.options)
+        self.context.run(job_secrets.expect_jobs)
         if to_sync is not None and self.kind.is_async:
             consume = to_sync(consume)
             self.kind = HandlerKind.BATCH if self.kind.is_batch else HandlerKind.FUNCTION
@@ -242,6 +244,7 @@ class QueueRunner:
         import asyncio
 
         if not self.policy.decodes_on_loop:
+            job_secrets.share_with_copies()
             return await asyncio.to_thread(self.open, item)
         self._check(item)
         for extension in self._select(Extension.admit, item.headers):
@@ -383,11 +386,11 @@ def _end(error: BaseException | None) -> NoReturn:
         if error is None:
             status = 0
         elif not isinstance(error, SystemExit):
-            print(safe_record("".join(traceback.format_exception(error))), file=sys.stderr)
+            print(safe_record(job_secrets.masked("".join(traceback.format_exception(error)))), file=sys.stderr)
         elif error.code is None or isinstance(error.code, int):
             status = error.code or 0
         else:
-            print(safe_record(str(error.code)), file=sys.stderr)
+            print(safe_record(job_secrets.masked(str(error.code))), file=sys.stderr)
         sys.stdout.flush()
         sys.stderr.flush()
     finally:

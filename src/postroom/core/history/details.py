@@ -8,12 +8,12 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct
 
+from postroom.base.masking import MASK
 from postroom.base.settings import DetailLevel
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.message import Headers
-from postroom.base.wire.secret import MASK
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD, tenant_suffix
 
 from .attempt import MAX_VALUES, RecordedAttempt, storable, values_in

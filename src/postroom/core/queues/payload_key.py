@@ -3,11 +3,12 @@
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from postroom.base.masking import MASK
 from postroom.base.system.annotations import field_hints
 from postroom.base.wire import encryption
 from postroom.base.wire.codec import BadBody, Codec, name_of
 from postroom.base.wire.key_text import KEY_TYPES, NoKey, key_of, secret_prefix, text_of
-from postroom.base.wire.secret import MASK, mentions_secret, watch_reads
+from postroom.base.wire.secret import mentions_secret, watch_reads
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD, KeySource
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.records import fields_of, is_pydantic
+from postroom.base.wire.secret import is_secret_type, mask_in_errors
 
 from .identity import parse_identity
 
@@ -104,7 +105,9 @@ def _hash(data: bytes, size: int = 12) -> str:
 
 def _stand_in(value: Any) -> Any:
     """Returns what is hashed for a value that is not JSON: the given fields of a pydantic model, the primary key of a
-    Django model, or else its type."""
+    Django model, or else its type. Every argument of a step passes here, so this also has its secrets masked."""
+    if is_secret_type(type(value)):
+        mask_in_errors(value)
     if hasattr(type(value), "_meta") and hasattr(value, "pk"):
         return [type(value).__qualname__, str(value.pk)]
     return [type(value).__qualname__, fields_of(value)]

@@ -7,6 +7,7 @@ from functools import cache, partial
 from typing import Any
 
 from postroom.base.exception_groups import members_of
+from postroom.base.masking import job_secrets
 from postroom.base.signals import EventCancelled
 from postroom.base.wire.event import Progress, listen_to_progress
 from postroom.errors import DeclarationError, StepFailed
@@ -50,6 +51,7 @@ async def run_async_flow(
     """Does what ``run_flow`` does, for an async function."""
     import asyncio
 
+    job_secrets.share_with_copies()  # Steps run in tasks and on threads.
     attempt, returned, error = current_attempt(), None, None
     try:
         journal = await call_in_thread(partial(Journal, definition, attempt))

@@ -5,13 +5,13 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.masking import MASK
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
 from postroom.base.wire.call_details import SHAPES, details_in
 from postroom.base.wire.codec import BadBody, parse, parse_exactly, to_json
 from postroom.base.wire.message import Headers, Message
-from postroom.base.wire.secret import MASK
 from postroom.base.wire.states import EventState
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.publish.messages import PublishOptions, content_of_json, message_of, nearest_priority

@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.masking import MASK
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire import headers as h
@@ -12,7 +13,7 @@ from postroom.base.wire.codec import BadBody, parse, to_json
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.message import Message
 from postroom.base.wire.records import attributes_of
-from postroom.base.wire.secret import MASK, secrets_in
+from postroom.base.wire.secret import secrets_in
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError

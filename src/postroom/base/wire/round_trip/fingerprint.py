@@ -7,8 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.masking import MASK
 from postroom.base.wire.records import field_values, is_record, without_parameters
-from postroom.base.wire.secret import MASK, is_secret_type
+from postroom.base.wire.secret import is_secret_type
 
 _FINGERPRINT_LENGTH: Final = 12
 
