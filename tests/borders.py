@@ -33,7 +33,7 @@ MAY_EXTEND = {
     "processors.push.workers": "once=True would keep a transaction open while a single push is sent",
 }
 OPEN_TO_TASKS = (
-    "postroom.base.masking",
+    "postroom.base.masking.job_secrets",
     "postroom.base.policy.retry_rule",
     "postroom.base.system.submodules",
     "postroom.base.system.time_of_day",
