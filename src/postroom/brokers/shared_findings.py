@@ -1,11 +1,10 @@
 """The findings and problems that several brokers report in the same words."""
 
-import shlex
-
 from postroom.base.finding import Finding
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem, with_cause
 from postroom.base.system.disks import Disk
+from postroom.base.text.shell import shell_command
 
 
 def risk(check: str, what: str, remedy: str) -> tuple[str, Finding]:
@@ -18,7 +17,7 @@ def low_disk(disk: Disk, user: str) -> Problem:
     level = Level.CRITICAL if disk.critical else Level.WARNING
     free = disk.describe().replace("only", "Only", 1)
     description = f"The disk that {user} uses is nearly full. {free}. Delete files, or enlarge the disk."
-    remedy = f"du -xh --max-depth=2 {shlex.quote(disk.path)}"
+    remedy = shell_command(t"du -xh --max-depth=2 {disk.path}")
     return Problem(level, CheckState.DISK_FULL, f"disk {disk.host}:{disk.path}", description, remedy)
 
 

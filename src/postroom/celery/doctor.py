@@ -15,6 +15,7 @@ from kombu.utils.imports import symbol_by_name
 from postroom.base.finding import Finding
 from postroom.base.formatting import pluralize
 from postroom.base.system.libraries import imported
+from postroom.base.text.shell import shell_command
 from postroom.base.url import masked
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.extend import Broker, Extension, Figures, assignments, current
@@ -238,10 +239,11 @@ def _check_unnamed_queues(broker: Broker) -> Iterator[Finding]:
     unassigned = [name for name in celery_queues if name not in assignments()]
     for name, figures in broker.all_figures(unassigned).items():
         if isinstance(figures, Figures) and (figures.ready or figures.delayed) and not figures.consumers:
+            command = shell_command(t"postroom worker -Q {name.removeprefix(CELERY_PREFIX)}")
             yield Finding.problem(
                 f"queue {name}",
                 f"{pluralize(figures.ready + (figures.delayed or 0), 'task')} waiting, and no worker",
-                f"add it to task_queues, or run postroom worker -Q {name.removeprefix(CELERY_PREFIX)}",
+                f"add it to task_queues, or run {command}",
             )
 
 

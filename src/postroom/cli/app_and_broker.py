@@ -10,6 +10,7 @@ from postroom.base.settings import DJANGO, Settings
 from postroom.base.system.child_processes import extend_python_path
 from postroom.base.system.files import is_absent
 from postroom.base.text.printable import show
+from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
@@ -87,7 +88,8 @@ def _refuse_django_project(verb: str, current: Settings) -> None:
         return
     message = (
         f"{project} has a Django project, whose settings say where the broker is: "
-        f"type manage.py postroom {verb} with the same arguments, or name the broker with --broker URL"
+        f"type {shell_command(t'manage.py postroom {verb}')} with the same arguments, "
+        "or name the broker with --broker URL"
     )
     if current.app is not None:
         from postroom.core.consumer.ask_broker_url import ask_broker_url  # Few commands get here.

@@ -34,6 +34,7 @@ from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.checks import SEVERITY, CheckState, CheckThresholds, Level
 from postroom.base.problem import Problem, broker_problem, cannot_check, with_cause
 from postroom.base.text.printable import safe, show
+from postroom.base.text.shell import shell_command
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError, PostroomError
@@ -304,7 +305,9 @@ def _restore_performance_data(text: str) -> str:
 
 
 def _report_unusable_file(check_name: str, reason: str) -> tuple[int, str]:
-    status = Problem(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", reason, f"postroom check {check_name}")
+    status = Problem(
+        Level.UNKNOWN, CheckState.OLD_FILE, "all queues", reason, shell_command(t"postroom check {check_name}")
+    )
     return Level.UNKNOWN.value, f"POSTROOM {check_name.upper()} UNKNOWN - {_format_status(status)}"
 
 

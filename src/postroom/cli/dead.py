@@ -28,6 +28,7 @@ from postroom.base.formatting import (
 )
 from postroom.base.policy.error_groups import prefix_with_step
 from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.letter import Letter
 from postroom.base.wire.message import Message
@@ -112,8 +113,8 @@ def _check_arguments(args: Any) -> None:
     needs_queue = args.action == "show" or args.all or not has_filter
     if args.name is None and args.action != "list" and needs_queue:
         raise UsageError(
-            f"which queue? Write postroom dead {args.action} QUEUE. To see the dead letters of all queues, run: "
-            "postroom dead list"
+            f"which queue? Write {shell_command(t'postroom dead {args.action} QUEUE')}. "
+            "To see the dead letters of all queues, run: postroom dead list"
         )
     selector_count = bool(args.ids) + bool(args.all) + len(text_filters)
     if args.event_name is not None and not text_filters:  # With a text, --name only narrows the selection.

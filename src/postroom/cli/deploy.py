@@ -5,11 +5,11 @@ The output for Prometheus includes a Grafana dashboard. The supervisor waits 5 s
 """
 
 import argparse
-import shlex
 import sys
 from typing import Any
 
 from postroom.base.settings import DJANGO
+from postroom.base.text.shell import shell_command
 from postroom.base.url import masked
 
 from .app_and_broker import application_for
@@ -126,9 +126,9 @@ def _format_flag(name: str, value: object) -> str:
         return f" {flag}"
     if isinstance(value, list):
         return "".join(_format_flag(name, item) for item in value)
-    text = " ".join(str(value).splitlines())  # A line break would end the comment that holds the command.
+    text = str(value)
     if isinstance(value, float):
         text = text.removesuffix(".0")
     if name == "broker" and masked(text) != text:  # No file may hold a password.
         return ' --broker="${POSTROOM_BROKER:?}"'
-    return f" {flag}={shlex.quote(text)}"
+    return " " + shell_command(t"{flag}={text}")

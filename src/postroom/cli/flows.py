@@ -20,6 +20,7 @@ from postroom.base.formatting import (
 )
 from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
@@ -111,7 +112,7 @@ def _show(broker: Broker, args: Any) -> None:
     if details is None:
         raise PostroomError(
             f"queue {args.name!r} has no flow whose id begins with {args.id!r}. It ended long ago, was deleted, or "
-            f"has not begun. To list those that have not begun, run: postroom peek {args.name}"
+            f"has not begun. To list those that have not begun, run: {shell_command(t'postroom peek {args.name}')}"
         )
     if args.json:
         show(json_line(_fields(details)))

@@ -23,6 +23,7 @@ from postroom.base.formatting import (
 from postroom.base.policy.report import HeldEventReport
 from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
@@ -100,7 +101,7 @@ def _format_story(story: EventStory) -> str:
         "error": first_line(now.error),
         "enqueued": format_time(story.published) if story.published else "",
         "enqueued by": " ".join(story.parent).strip(),
-        "steps": typed(f"postroom flows {story.queue} {story.id}") if story.is_flow else "",
+        "steps": typed(shell_command(t"postroom flows {story.queue} {story.id}")) if story.is_flow else "",
     }
     rows = [*facts.items(), *story.fields.items()]  # A field may have the name of a fact.
     width = max(len(name) for name, _ in rows)

@@ -1,12 +1,12 @@
 """Changes a key for ``limits``, ``pause`` and ``resume``, and says what still keeps jobs from starting."""
 
 import math
-import shlex
 from collections.abc import Mapping
 from typing import Any, Final
 
 from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import safe, show
+from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.operate import limits
 
@@ -27,8 +27,7 @@ def change_and_record(broker: Broker, args: Any, values: Mapping[Setting, object
 
 
 def resume_command(queue: str, key: str) -> str:
-    separator = "=" if key.startswith("-") else " "
-    return safe(typed(f"postroom resume {queue} --key") + separator + shlex.quote(key))
+    return typed(shell_command(t"postroom resume {queue} --key {key}"))
 
 
 def show_closures(broker: Broker, queue: str) -> None:
@@ -37,10 +36,10 @@ def show_closures(broker: Broker, queue: str) -> None:
     if store is None:
         return
     if store.now() < store.queue_closed_until(queue) < math.inf:
-        show(safe(typed(f"the whole queue is still held; to resume: postroom resume {queue}")))
+        show(typed(f"the whole queue is still held; to resume: {shell_command(t'postroom resume {queue}')}"))
     states = {pause.key: "paused" for pause in limits.paused_keys(store, queue)}
     states |= dict.fromkeys(limits.read_holds(store, queue), "held")
     for key, state in list(states.items())[:MAX_NAMED]:
         show(safe(f"key {key!r} is still {state}; to resume: ") + resume_command(queue, key))
     if len(states) > MAX_NAMED:
-        show(safe(typed(f"more keys are paused or held: postroom limits {queue}")))
+        show(typed(f"more keys are paused or held: {shell_command(t'postroom limits {queue}')}"))

@@ -9,6 +9,7 @@ from typing import Any
 
 from postroom.base.formatting import format_duration, format_time
 from postroom.base.text.printable import json_line, safe, show
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.flow_queues import QueueRole, steps_queue
 from postroom.core.queues.roles import role_of
 from postroom.operate import limits
@@ -60,7 +61,8 @@ def run(args: Any) -> None:
         return
     show(confirmation or _format_limits(queue_limits, closed_for=store.queue_closed_until(args.name) - store.now()))
     if role_of(args.name) is QueueRole.FLOW:
-        show(safe(typed(f"its parallel steps have a queue of their own: postroom limits {steps_queue(args.name)}")))
+        command = shell_command(t"postroom limits {steps_queue(args.name)}")
+        show(typed(f"its parallel steps have a queue of their own: {command}"))
 
 
 def _format_limits(queue_limits: QueueLimits, closed_for: float) -> str:
@@ -86,7 +88,7 @@ def _format_limits(queue_limits: QueueLimits, closed_for: float) -> str:
     if queue_limits.has_more_keys:
         lines.append("there are more keys; -n N shows more, and --key K shows one")
     if queue_limits.has_unused:
-        command = typed(f"postroom limits {safe(queue_limits.queue)} --remove-unused")
+        command = typed(shell_command(t"postroom limits {queue_limits.queue} --remove-unused"))
         lines.append(
             f"some settings no longer fit the declaration, and have no effect. To remove them, run: {command}"
         )

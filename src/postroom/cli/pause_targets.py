@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
 
@@ -33,4 +34,4 @@ def find_queues(broker: Broker, args: Any) -> list[str]:
 
 
 def resume_queue_command(name: str) -> str:
-    return typed(f"postroom resume {'--all' if name == ALL_QUEUES else name}")
+    return typed("postroom resume --all" if name == ALL_QUEUES else shell_command(t"postroom resume {name}"))

@@ -10,6 +10,7 @@ from django.db import connections, router
 
 from postroom.base.formatting import describe_duration
 from postroom.base.policy.checks import is_unrelayed
+from postroom.base.text.shell import shell_command
 from postroom.extend import OutboxSource
 from postroom.operate.events.outbox import read_outbox
 
@@ -53,7 +54,8 @@ def _check_tables(alias: str) -> Iterator[CheckMessage]:
         example = ", such as enqueueing in its transactions" if "postroom_outbox" in missing else ""
         yield Warning(
             f"Database {alias!r} has no {', '.join(missing)}: everything that needs them fails{example}.",
-            hint=f"manage.py migrate --database {alias}; or a router's allow_migrate, if it needs none.",
+            hint=f"{shell_command(t'manage.py migrate --database {alias}')}; "
+            "or a router's allow_migrate, if it needs none.",
             id="postroom.W002",
         )
 

@@ -17,6 +17,7 @@ from django.urls import get_resolver
 from postroom.base.finding import Finding
 from postroom.base.formatting import first_line, pluralize, truncate
 from postroom.base.system.threads import in_background
+from postroom.base.text.shell import shell_command
 from postroom.extend import Extension, assignments
 
 from .discovery import is_project_module
@@ -75,7 +76,7 @@ def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
     names = truncate(", ".join(map(".".join, missing)), 200)
     message = f"database {alias!r} has {pluralize(len(missing), 'unapplied migration')}: {names}"
     build_finding = Finding.problem if is_ours else Finding.warning
-    return [build_finding("migrations", message, f"manage.py migrate --database {alias}")]
+    return [build_finding("migrations", message, shell_command(t"manage.py migrate --database {alias}"))]
 
 
 class WebOnlyDeclarations(Extension):

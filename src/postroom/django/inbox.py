@@ -10,6 +10,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from postroom.base.databases.connections import row_count
 from postroom.base.databases.dialect import NOW, Dialect
 from postroom.base.databases.tables import INBOX
+from postroom.base.text.shell import shell_command
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
@@ -60,7 +61,7 @@ class DjangoInbox(SQLInbox):
         if not up_to_date:
             raise PostroomError(
                 f"queue {self._named!r} does something once, and database {self._alias!r} has no up-to-date table "
-                f"{INBOX}: run manage.py migrate --database {self._alias}"
+                f"{INBOX}: run {shell_command(t'manage.py migrate --database {self._alias}')}"
             )
 
     def _in_transaction[T](self, act: Callable[[Execute], T]) -> T:

@@ -6,6 +6,7 @@ from django.db import connections
 
 from postroom.base.databases.origin import record_origin
 from postroom.base.databases.tables import RESULTS
+from postroom.base.text.shell import shell_command
 
 DEPENDENCY: Final = '("postroom", "0003_results")'
 """The migration after which all tables exist."""
@@ -28,4 +29,4 @@ def note_end(using: str, **kwargs: Any) -> None:
 def advise_on_missing_table(alias: str) -> str:
     if alias in _aliases:
         return f"this migration runs before those of Postroom, so add {DEPENDENCY} to its dependencies"
-    return f"`manage.py migrate --database {alias}` creates it"
+    return f"`{shell_command(t'manage.py migrate --database {alias}')}` creates it"

@@ -11,6 +11,7 @@ from msgspec import Struct, structs
 from postroom.base.policy.controls import Control, Setting, new_controls
 from postroom.base.policy.key_rules import QUEUE, KeyRules, StartLimits
 from postroom.base.system.durations import UNIT_SECONDS
+from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole, steps_queue
 from postroom.base.wire.message import bounded_key
@@ -93,7 +94,8 @@ def require_controls(broker: Broker, queue: str) -> ControlStore:
     if broker.controls is None:
         raise PostroomError(
             f"queue {queue!r}: limits at run time and pauses of keys need SQLite or PostgreSQL as the broker; on "
-            f"RabbitMQ, change the declaration and deploy it, or pause the whole queue: postroom pause {queue}"
+            "RabbitMQ, change the declaration and deploy it, or pause the whole queue: "
+            + shell_command(t"postroom pause {queue}")
         )
     return broker.controls
 

@@ -4,6 +4,7 @@ from contextlib import suppress
 
 from postroom.base.formatting import pluralize
 from postroom.base.text.advice import DeclaredBy
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -88,7 +89,9 @@ def require_queue(broker: Broker, queue: str) -> None:
         raise UnknownQueue(f"{queue!r} is the name of a stream, not of a queue")
     if queue.endswith(DEAD_SUFFIX):
         owner = queue.removesuffix(DEAD_SUFFIX)
-        raise UnknownQueue(f"{queue!r} has the dead letters of the queue {owner!r}: postroom dead list {owner}")
+        raise UnknownQueue(
+            f"{queue!r} has the dead letters of the queue {owner!r}: " + shell_command(t"postroom dead list {owner}")
+        )
     names = known_queues(broker)
     if queue in names:
         return
@@ -101,7 +104,9 @@ def require_queue(broker: Broker, queue: str) -> None:
             return
     groups = declared_groups()
     if queue in groups:
-        raise UnknownQueue(f"{queue!r} is a group: name one of its queues, which postroom queues {queue} lists")
+        raise UnknownQueue(
+            f"{queue!r} is a group: name one of its queues, which {shell_command(t'postroom queues {queue}')} lists"
+        )
     if broker.has_foreign_queue(queue):
         raise UnknownQueue(f'another program has created the queue {queue!r}; to use it, declare Queue("{queue}")')
     job_queues = [name for name, assignment in registry.assignments().items() if queue in assignment.jobs]

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.system.durations import UNIT_SECONDS
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.message import Message
 from postroom.errors import PostroomError
 
@@ -129,8 +130,8 @@ def _resolve_queue_setting(queue: str, rules: KeyRules, setting: Setting) -> Set
     """Returns the total that a setting without a key stands for."""
     if setting is Setting.PAUSED:
         raise PostroomError(
-            f"queue {queue!r}: paused needs a key; for the whole queue, run `postroom pause {queue}` or "
-            f"`postroom resume {queue}`"
+            f"queue {queue!r}: paused needs a key; for the whole queue, run "
+            f"`{shell_command(t'postroom pause {queue}')}` or `{shell_command(t'postroom resume {queue}')}`"
         )
     if setting in TOTALS and rules.has_limits_per_key:
         raise PostroomError(

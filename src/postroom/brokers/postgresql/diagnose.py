@@ -11,6 +11,7 @@ from psycopg.pq import Conninfo
 from postroom.base.finding import Finding
 from postroom.base.problem import Problem
 from postroom.base.system.disks import find_nearly_full
+from postroom.base.text.shell import shell_command
 from postroom.base.url import is_loopback
 from postroom.brokers.shared_findings import low_disk, no_writes, risk
 from postroom.errors import PostroomError
@@ -179,7 +180,8 @@ def _check_tables(connection: PostgreSQLConnection, user: str, may_create: bool)
         yield Finding.warning(
             "tables",
             f"those in {server.schema} have no version, as in a copy without rows, so no queue was checked",
-            f"their owner restores it at the first use, or by running what `postroom sql --role {user}` prints",
+            "their owner restores it at the first use, or by running what "
+            f"`{shell_command(t'postroom sql --role {user}')}` prints",
         )
         return False
     if version // GENERATION > VERSION // GENERATION:

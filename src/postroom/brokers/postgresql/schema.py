@@ -26,6 +26,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from postroom.base.databases.origin import record_origin
+from postroom.base.text.shell import shell_command
 from postroom.errors import BrokerError
 
 from . import cancellations, control_statements
@@ -349,9 +350,9 @@ def make(connection: PostgreSQLConnection) -> None:
         reason = str(error).partition("\n")[0]  # the context quotes the statement
         raise BrokerError(
             f"{server.shown}: this role may not create or upgrade Postroom's tables ({reason})."
-            f" Unless a migration runs what `postroom sql --role {user}` prints,"
+            f" Unless a migration runs what `{shell_command(t'postroom sql --role {user}')}` prints,"
             " an administrator of the database must run:"
-            f' {command.format(schema)} "{user}"'
+            f' {command.format(schema)} "{user.replace('"', '""')}"'
         ) from error
 
 

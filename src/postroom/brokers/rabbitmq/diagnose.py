@@ -12,6 +12,7 @@ from postroom.base.formatting import describe_duration, first_line, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem, with_cause
 from postroom.base.system.threads import on_new_loop
+from postroom.base.text.shell import shell_command
 from postroom.base.url import is_loopback
 from postroom.brokers.shared_findings import no_writes, risk
 from postroom.errors import BrokerError, SettingsError
@@ -78,12 +79,15 @@ def weaker_promises(queue: str, form: str) -> Finding:
             f" than 20 times. To prevent that, a worker moves a job that was returned {adoption.MAX_RETURNS} times"
             " to the end of the queue. Other programs that read the queue do not."
         )
-    if_empty = "--if-empty " if form == adoption.CLASSIC else ""  # quorum queues do not support it
+    if form == adoption.CLASSIC:
+        command = shell_command(t"rabbitmqctl delete_queue -p VHOST --if-empty {queue}")
+    else:  # Quorum queues do not support --if-empty.
+        command = shell_command(t"rabbitmqctl delete_queue -p VHOST {queue}")
     return Finding.warning(
         f"queue {queue}",
         description,
-        "wait until the queue is empty and only Postroom uses it. Stop its publishers and workers, run rabbitmqctl"
-        f" delete_queue -p VHOST {if_empty}{queue}, and start them again. Postroom then creates its own quorum queue",
+        "wait until the queue is empty and only Postroom uses it. Stop its publishers and workers, run"
+        f" {command}, and start them again. Postroom then creates its own quorum queue",
     )
 
 

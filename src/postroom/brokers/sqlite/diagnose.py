@@ -13,6 +13,7 @@ from postroom.base.finding import Finding
 from postroom.base.problem import Problem
 from postroom.base.system.disks import find_nearly_full
 from postroom.base.system.files import is_absent
+from postroom.base.text.shell import shell_command
 from postroom.brokers import mounts
 from postroom.brokers.shared_findings import low_disk, no_writes
 
@@ -37,7 +38,9 @@ def file(path: Path) -> Generator[Finding, None, bool]:
     folder = path.parent
     if is_absent(folder) or folder.is_file():
         yield Finding.problem(
-            "file", f"the folder {folder} does not exist", f"mkdir -p {folder}, or correct the broker's URL"
+            "file",
+            f"the folder {folder} does not exist",
+            f"{shell_command(t'mkdir -p {folder}')}, or correct the broker's URL",
         )
         return False
     if trouble := mounts.find_location_problem(str(path)):
@@ -65,9 +68,13 @@ def file(path: Path) -> Generator[Finding, None, bool]:
         )
         return False
     if not os.access(path, os.R_OK | os.W_OK):
-        yield Finding.problem("file", f"this user cannot read and write {path}", f"ls -l {path}; workers need both")
+        yield Finding.problem(
+            "file", f"this user cannot read and write {path}", f"{shell_command(t'ls -l {path}')}; workers need both"
+        )
     if path.stat().st_mode & 0o007:
-        yield Finding.warning("file", f"every user of this machine may open {path}", f"chmod o= {path}")
+        yield Finding.warning(
+            "file", f"every user of this machine may open {path}", shell_command(t"chmod o= {path}")
+        )
     if path.stat().st_nlink > 1:
         yield Finding.warning(
             "file",
@@ -134,7 +141,7 @@ def _content(path: Path) -> Iterator[Finding]:
         yield Finding.problem(
             "file",
             f"{path} is damaged: {'; '.join(verdicts)}",
-            f'stop all processes, keep a copy, restore a backup or run sqlite3 "{path}" .recover',
+            f"stop all processes, keep a copy, restore a backup or run {shell_command(t'sqlite3 {path} .recover')}",
         )
     elif mode != "wal":
         yield Finding.warning(

@@ -2,13 +2,13 @@
 
 import errno
 import os
-import shlex
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from postroom.base.system.files import is_absent
+from postroom.base.text.shell import shell_command
 from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
@@ -64,7 +64,7 @@ def explain(error: Exception, path: str) -> str:
         case sqlite3.SQLITE_CORRUPT:
             return (
                 f"{path} is damaged ({error}): stop all processes, keep a copy, then restore a backup or "
-                f'rebuild it with sqlite3 "{path}" .recover'
+                f"rebuild it with {shell_command(t'sqlite3 {path} .recover')}"
             )
         case sqlite3.SQLITE_IOERR:
             return f"the disk that holds {path} failed ({error}): look at the system's log"
@@ -113,8 +113,7 @@ def _repair_command(path: str, sidecars: list[str]) -> str:
     database = Path(path).stat()
     read_write_bits = {"u": 0o600, "g": 0o060, "o": 0o006}
     user_classes = "".join(letter for letter, bits in read_write_bits.items() if database.st_mode & bits == bits)
-    files = shlex.join(sidecars)
-    return f"chown -R --reference={shlex.quote(path)} {files} && chmod -R {user_classes}+rwX {files}"
+    return shell_command(t"chown -R --reference={path} {sidecars} && chmod -R {user_classes}+rwX {sidecars}")
 
 
 def usable(file: str) -> bool:

@@ -15,6 +15,7 @@ from postroom.base.formatting import describe_duration
 from postroom.base.policy.blame import signal_name
 from postroom.base.policy.retry import HEALTHY_AFTER, restart_delay
 from postroom.base.system.child_processes import ignores_sighup
+from postroom.base.text.shell import shell_command
 
 from .orphan_guard import guard
 from .output import MAX_LINE_LENGTH, ProgramOutput
@@ -113,7 +114,7 @@ class Supervisor:
             if failures % CRASH_LOOP == 0:
                 text += (
                     f"\nIt has ended within {describe_duration(HEALTHY_AFTER)} in {failures} attempts in a row. Its "
-                    f"output above says why. Its command is {' '.join(program.command)}"
+                    f"output above says why. Its command is {shell_command(t'{list(program.command)}')}"
                 )
             for line in text.splitlines():
                 self._output.line(program.name, line.encode())

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from postroom.base.system.threads import in_background
 from postroom.base.text.advice import DeclaredBy
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import Declared, QueueDeclaration
@@ -177,18 +178,20 @@ def _select_named_queues(
         if name in queues_by_name:
             continue
         if name in groups:
-            raise UnknownQueue(f"{name!r} is a group, and not a queue: write postroom worker {name}")
+            raise UnknownQueue(
+                f"{name!r} is a group, and not a queue: write {shell_command(t'postroom worker {name}')}"
+            )
         if name in declared.without_worker:
             raise UnknownQueue(
                 f"no job or worker class was found for {name}. Postroom looks for them {HANDLER_LOCATIONS}"
             )
         short_name = name.removeprefix(CELERY_PREFIX)
         if short_name in queues_by_name:
-            raise UnknownQueue(
-                f"{short_name!r} is not one of Celery's queues, as -Q expects: use --queue {short_name}"
-            )
+            option = shell_command(t"--queue {short_name}")
+            raise UnknownQueue(f"{short_name!r} is not one of Celery's queues, as -Q expects: use {option}")
         if short_name in groups:
-            raise UnknownQueue(f"{short_name!r} is a group, and -Q is for Celery: write postroom worker {short_name}")
+            command = shell_command(t"postroom worker {short_name}")
+            raise UnknownQueue(f"{short_name!r} is a group, and -Q is for Celery: write {command}")
         queues_with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
         hint = job_is_on(name, queues_with_job) or did_you_mean(name, [*groups, *queues_by_name])
         raise UnknownQueue(f"no handler is assigned to a queue {name!r}{hint}")

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.system.threads import in_background
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
@@ -206,15 +207,16 @@ class DrainMonitor(Struct, frozen=True, kw_only=True):
                 continue
             if figures.paused:
                 are_all_paused = await asyncio.wrap_future(in_background(partial(self.broker.is_paused, ALL_QUEUES)))
-                target = "--all" if are_all_paused else name
-                problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {target}")
+                command = "postroom resume --all" if are_all_paused else shell_command(t"postroom resume {name}")
+                problems.append(f"{name} is paused and has ready jobs; to resume: {command}")
                 continue
             if figures.held_for or self.holds.seconds_left(queues[name]):
                 return DrainPending(f"jobs of {name} wait until the hold of a Retry has ended", is_own_work=True)
             backlog = self.session.key_backlog(name)
             if backlog is not None:
                 if backlog.paused:
-                    problems.append(f"{name} has ready jobs of paused keys; to list the keys: postroom limits {name}")
+                    command = shell_command(t"postroom limits {name}")
+                    problems.append(f"{name} has ready jobs of paused keys; to list the keys: {command}")
                 blocked_count = backlog.behind_retries + backlog.paused
                 if figures.ready <= blocked_count:
                     continue

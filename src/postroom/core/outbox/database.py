@@ -20,6 +20,7 @@ from postroom.base.databases.origin import application_store, log_held_back
 from postroom.base.databases.tables import HEARTBEAT_TIMEOUT, OUTBOX, RELAY, RESULTS, MissingTables
 from postroom.base.system.threads import sleep
 from postroom.base.system.windows import register_at_fork
+from postroom.base.text.shell import shell_command
 from postroom.brokers.mounts import find_location_problem
 from postroom.brokers.sqlite.sidecar_files import share
 from postroom.core.runtime.runtime import setting
@@ -415,7 +416,8 @@ class OutboxDatabase:
             where = f"the outbox in database {self.name!r}"
             if self.dialect.is_missing_table(error):
                 raise MissingTables(
-                    f"{where}: no tables; create them: `manage.py migrate --database {self.name}` in Django, "
+                    f"{where}: no tables; create them: "
+                    f"`{shell_command(t'manage.py migrate --database {self.name}')}` in Django, "
                     "`postroom relay --create-tables` elsewhere"
                 ) from error
             reason = str(error).strip().partition("\n")[0]

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from postroom.base.policy.controls import Setting
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CONTROLS
 from postroom.brokers.abilities import keeps_lines
@@ -44,7 +45,8 @@ def _message(route: Route[Any], options: Mapping[str, object]) -> Message:
     if not keeps_lines(settings().broker):
         raise PostroomError(
             f"queue {route.name!r}: set_limits needs SQLite or PostgreSQL as the broker; on RabbitMQ, change the "
-            f"declaration and reload the workers, or stop the whole queue with `postroom pause {route.name}`"
+            "declaration and reload the workers, or stop the whole queue with "
+            f"`{shell_command(t'postroom pause {route.name}')}`"
         )
     key = key_text(route, options["key"]) if "key" in options else None
     values = {setting: options[setting] for setting in Setting if setting in options}

@@ -1,9 +1,9 @@
 """Looks for jobs in the SQLite files that release 0.10 and earlier would have used instead of the broker."""
 
-import shlex
 from collections.abc import Collection
 from contextlib import closing
 
+from postroom.base.text.shell import shell_command
 from postroom.brokers.connect import connect
 from postroom.errors import SettingsError
 
@@ -20,7 +20,8 @@ def refuse_if_in_use(file: str, queues: Collection[str], broker: str) -> None:
             if figures.ready or figures.in_hand or figures.delayed or figures.dead or figures.consumers:
                 raise SettingsError(
                     f"this application's broker is {broker}, but its queue {queue!r} has jobs or workers in {file}. "
-                    f"Stop the processes that use that file, and run `postroom move --from {shlex.quote(url)}` for "
+                    "Stop the processes that use that file, and run "
+                    f"`{shell_command(t'postroom move --from {url}')}` for "
                     "this application. If other projects share the file, add your queues' names to that command. "
                     "To keep the file instead, set POSTROOM_BROKER to its URL"
                 )

@@ -9,6 +9,7 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 
 from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.plain_words import in_plain_words
 from postroom.django.submissions import show_notice
@@ -88,8 +89,8 @@ def _build_rerun_form(request: HttpRequest, signatures: dict[str, Signature], or
     signature = signatures.get(original.route.label) or signatures.get(original.name)
     if signature is None:
         raise PostroomError(
-            f"{original.name} is not declared for this queue, so it has no form. "
-            f"Instead, run manage.py postroom publish {original.route.name} --again {original.id}"
+            f"{original.name} is not declared for this queue, so it has no form. Instead, run "
+            + shell_command(t"manage.py postroom publish {original.route.name} --again {original.id}")
         )
     return EnqueueForm(request, signature, original)
 

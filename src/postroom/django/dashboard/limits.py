@@ -10,6 +10,7 @@ from django.http import HttpRequest
 
 from postroom.base.policy.controls import Setting, new_controls
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.errors import PostroomError
 from postroom.extend import Broker
 from postroom.operate import limits
@@ -54,6 +55,7 @@ def build_limits_context(request: HttpRequest, broker: Broker, queue: str) -> di
         "key_rows": key_rows,
         "has_closed_keys": any(key.paused_at or key.held_for for key in queue_limits.keys),
         "has_more_keys": queue_limits.has_more_keys,
+        "key_command": shell_command(t"postroom limits {queue_limits.queue} --key KEY"),
         "has_unused": queue_limits.has_unused,
         "problems": defaultdict(str, problems),
         "has_problems": bool(problems),

@@ -14,6 +14,7 @@ from postroom.base.formatting import pluralize
 from postroom.base.policy.checks import CheckState
 from postroom.base.policy.error_groups import without_bury_prefix
 from postroom.base.problem import Problem
+from postroom.base.text.shell import shell_command
 from postroom.cli.verbs import by_manage, typed
 from postroom.extend import owning_queue
 from postroom.extend import settings as current_settings
@@ -135,5 +136,5 @@ def _adapt_command(command: str) -> str:
         return by_manage(command)
     app = current_settings().app
     if app and command.startswith("postroom "):
-        return f"{command} --app {app}"
+        return f"{command} {shell_command(t'--app {app}')}"
     return command

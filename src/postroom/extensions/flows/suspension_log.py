@@ -7,6 +7,8 @@ from functools import lru_cache
 from itertools import count
 from typing import Final
 
+from postroom.base.text.shell import shell_command
+
 log = logging.getLogger("postroom")
 
 MAX_PER_MINUTE: Final = 10
@@ -18,7 +20,8 @@ def log_suspension(queue: str, flow_id: str, awaited: str) -> None:
     level = logging.INFO if number <= MAX_PER_MINUTE else logging.DEBUG
     log.log(level, "%s %s is suspended: the flow waits for %s", queue, flow_id, awaited)
     if number == MAX_PER_MINUTE + 1:
-        log.info("%s: further flows begin to wait in this minute; postroom flows %s lists them", queue, queue)
+        command = shell_command(t"postroom flows {queue}")
+        log.info("%s: further flows begin to wait in this minute; %s lists them", queue, command)
 
 
 @lru_cache(1000)

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from postroom.base.policy.error_groups import signature
 from postroom.base.text.matching import Value
+from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse_exactly
 from postroom.base.wire.encryption import masked_json
@@ -173,8 +174,8 @@ def _resolve_prefix(broker: Broker, queue: str, prefix: str, candidate_ids: Coll
         return prefix
     if not candidate_ids:
         raise PostroomError(
-            f"queue {queue!r} has no dead letter whose id begins with {prefix!r}. To list them, run: postroom dead "
-            f"list {queue}"
+            f"queue {queue!r} has no dead letter whose id begins with {prefix!r}. To list them, run: "
+            + shell_command(t"postroom dead list {queue}")
         )
     if len(candidate_ids) > 1:
         raise PostroomError(

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.formatting import pluralize
+from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
@@ -41,7 +42,7 @@ def find_leftovers(broker: Broker, queue: str) -> Leftovers:
     if any(declaration.name == queue for declaration in registry.queues()):
         raise PostroomError(
             f"the application still declares the queue {queue!r}: delete it from the code first, or only empty it "
-            f"with postroom purge_queue {queue}"
+            f"with {shell_command(t'postroom purge_queue {queue}')}"
         )
     if not broker.has_queue(queue) and queue not in broker.without_queue():
         raise UnknownQueue(f"there is no queue {queue!r}")

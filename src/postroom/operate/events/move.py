@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.headers import REPLY_TO, without_request
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import ALL_QUEUES, SCHEDULES
@@ -99,7 +100,8 @@ def _refuse_lost_pauses(source: Broker, target: Broker, queues: list[str]) -> No
         if queue in queues and paused_keys(source.controls, queue):
             raise PostroomError(
                 f"queue {queue!r} has paused keys, whose jobs would start on RabbitMQ, because it cannot pause a "
-                f"key. Resume these keys first. To list them, run: postroom limits {queue} --broker URL"
+                "key. Resume these keys first. To list them, run: "
+                + shell_command(t"postroom limits {queue} --broker URL")
             )
 
 

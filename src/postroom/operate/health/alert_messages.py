@@ -13,6 +13,7 @@ from postroom.base.formatting import describe_duration, truncate
 from postroom.base.policy.error_groups import without_bury_prefix
 from postroom.base.settings import DJANGO
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.core.runtime import runtime
 
 from .alert_incidents import Alert, AlertReason, Incident
@@ -63,7 +64,9 @@ class AlertMessage(Struct):
         lines = _limit_lines(problem_lines, max_lines) + _limit_lines(resolved_lines, max_lines)
         if self.alerts:
             help_topic = self.alerts[0].problem.state.value
-            lines.append(f"{_describe_command_location()}. For advice, run postroom help {help_topic}")
+            lines.append(
+                f"{_describe_command_location()}. For advice, run {shell_command(t'postroom help {help_topic}')}"
+            )
         return "\n".join(lines)
 
     def json(self) -> dict[str, Any]:
@@ -172,7 +175,7 @@ def _describe_command_location() -> str:
     if app == DJANGO:
         invocation = ", as manage.py postroom"
     elif app:
-        invocation = f", with --app {app}"
+        invocation = f", with {shell_command(t'--app {app}')}"
     else:
         invocation = ""
     try:

@@ -26,6 +26,7 @@ from postroom.base.policy.report import (
 )
 from postroom.base.problem import Problem, with_cause
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.core.runtime.runtime import current
 
 from .listing import REPORT_TIMEOUT
@@ -49,17 +50,17 @@ def describe_state(
     obstacles, running_command = _describe_obstacles(queue, observation)
     match judgement.state:
         case CheckState.PAUSED:
-            return f"{PAUSED_HEADLINE} {waiting}", f"postroom resume {queue}"
+            return f"{PAUSED_HEADLINE} {waiting}", shell_command(t"postroom resume {queue}")
         case CheckState.NO_CONSUMERS:
-            return f"No worker is running for this queue. {waiting}", f"postroom worker {queue}"
+            return f"No worker is running for this queue. {waiting}", shell_command(t"postroom worker {queue}")
         case CheckState.DEAD_LETTERS:
             description = f"The queue has {pluralize(observation.dead, 'dead letter')}."
             if thresholds.dead:
                 description += f" The threshold is {thresholds.dead:,}."
-            return description, f"postroom dead list {queue}"
+            return description, shell_command(t"postroom dead list {queue}")
         case CheckState.BACKLOG_BURST | CheckState.BACKLOG_STEADY:
             threshold = _describe_exceeded_threshold(judgement, thresholds)
-            return f"The queue is {duration} behind. {waiting} {threshold}", f"postroom worker {queue}"
+            return f"The queue is {duration} behind. {waiting} {threshold}", shell_command(t"postroom worker {queue}")
         case CheckState.FAILING:
             description = "Every job is failing."
             if find_failing_key(observation.failures):
@@ -71,27 +72,28 @@ def describe_state(
                 "Some jobs do not match the workers' code. The workers may still run an older release: if so, reload"
                 " them. Otherwise a deploy has moved or removed a job, or changed its parameters or a flow's steps."
             )
-            return description, f"postroom peek {queue} --delayed"
+            return description, shell_command(t"postroom peek {queue} --delayed")
         case CheckState.NOT_CONSUMING:
             report = next(report for report in observation.reports if report.problem)
             description = f"A worker cannot run jobs. It is the {report.consumer}."
-            return with_cause(description, report.problem or ""), f"postroom queues {queue}"
+            return with_cause(description, report.problem or ""), shell_command(t"postroom queues {queue}")
         case CheckState.NO_ANSWER:
             answers = f"{checks.count_answers(observation)} of {pluralize(observation.consumers, 'worker')} answered"
             description = f"{NO_ANSWER} {answers} within {describe_duration(REPORT_TIMEOUT)}. {waiting}"
-            return description, f"postroom check worker {queue}"
+            return description, shell_command(t"postroom check worker {queue}")
         case CheckState.STARTING if waits_after_reload(observation.reports):
             return f"The queue is waiting for its running jobs.{obstacles} {waiting}", running_command
         case CheckState.STARTING if not observation.consumers:
-            return f"The queue's worker is starting. {waiting}", f"postroom queues {queue}"
+            return f"The queue's worker is starting. {waiting}", shell_command(t"postroom queues {queue}")
         case CheckState.STARTING:
             return f"No job has finished in the workers' first {duration}.{obstacles} {waiting}", running_command
         case CheckState.STOPPING:
             description = "The queue's only worker is stopping. Jobs will wait until another worker starts."
-            return description, f"postroom queues {queue}"
+            return description, shell_command(t"postroom queues {queue}")
         case CheckState.LONG_RUNNING if running is not None:
             consumer = next(report.consumer for report in reports if running in report.running)
-            return f"{describe_running(running)} It runs in the {consumer}.", f"postroom running {queue}"
+            description = f"{describe_running(running)} It runs in the {consumer}."
+            return description, shell_command(t"postroom running {queue}")
         case CheckState.STUCK | CheckState.LONG_RUNNING:
             return f"No job has finished for {duration}.{obstacles} {waiting}", running_command
     held_for = max((report.held_for for report in observation.reports), default=0.0)
@@ -121,7 +123,7 @@ def _describe_obstacles(queue: str, observation: QueueObservation) -> tuple[str,
     orphans = sum(report.orphans for report in reports)
     if orphans:
         description += f" A disconnected worker may still be running {pluralize(orphans, 'task')}."
-    return description, f"postroom running {queue}"
+    return description, shell_command(t"postroom running {queue}")
 
 
 def describe_waiting(count: int) -> str:
@@ -155,10 +157,10 @@ def _describe_exceeded_threshold(judgement: Judgement, thresholds: CheckThreshol
 def failures_command(queue: str, dead: int, delayed: int | None) -> str:
     """Returns the command that shows a queue's failed events: as retries, as dead letters or else in the history."""
     if delayed != 0:
-        return f"postroom peek {queue} --delayed"
+        return shell_command(t"postroom peek {queue} --delayed")
     if dead:
-        return f"postroom dead list {queue}"
-    return f"postroom search --queue {queue} --outcome failed"
+        return shell_command(t"postroom dead list {queue}")
+    return shell_command(t"postroom search --queue {queue} --outcome failed")
 
 
 def key_noun(queue: str) -> str:

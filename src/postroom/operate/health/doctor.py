@@ -16,6 +16,7 @@ from postroom.base.policy.releases import is_other_release
 from postroom.base.problem import Problem
 from postroom.base.schedules.schedule_doubts import find_doubt
 from postroom.base.settings import DJANGO, SETTINGS, Settings
+from postroom.base.text.shell import shell_command
 from postroom.base.url import masked
 from postroom.base.version import VERSION
 from postroom.base.wire.decodable import find_decoding_problem
@@ -156,7 +157,9 @@ def diagnose_secrets_file(app_settings: Settings) -> Finding | None:
         )
     if not mode & stat.S_IRWXO:
         return None
-    return Finding.warning("settings", f"every user may read the secrets in {path}", f"chmod o= {path}")
+    return Finding.warning(
+        "settings", f"every user may read the secrets in {path}", shell_command(t"chmod o= {path}")
+    )
 
 
 def _diagnose_outbox(outbox: OutboxState, subject: str) -> Finding:
@@ -213,7 +216,7 @@ def _diagnose_former_brokers(app_settings: Settings) -> Iterator[Finding]:
             yield Finding.warning(
                 "broker",
                 f"{description} This application does not use that file.",
-                f"postroom move --from {url}, unless it is a copy",
+                f"{shell_command(t'postroom move --from {url}')}, unless it is a copy",
             )
 
 
@@ -324,7 +327,8 @@ def _warn_of_missing_worker(state: ListedQueue) -> Finding:
     return Finding.warning(
         f"queue {state.queue}",
         f"No worker is running for this dedicated queue. {waiting}",
-        f"postroom worker {state.queue}, unless an autoscaler starts it. postroom deploy prints its service",
+        f"{shell_command(t'postroom worker {state.queue}')}, unless an autoscaler starts it. "
+        "postroom deploy prints its service",
     )
 
 
@@ -341,7 +345,7 @@ def _convert_to_finding(problem: Problem, state: ListedQueue | None) -> Finding:
     subject = _finding_subject(problem, state)
     remedy = problem.remedy
     if remedy == "postroom doctor":
-        remedy = f"postroom help {problem.state.value}"
+        remedy = shell_command(t"postroom help {problem.state.value}")
     if _is_serious(problem, state):
         return Finding.problem(subject, problem.sentence(private=True), remedy)
     return Finding.warning(subject, problem.sentence(private=True), remedy)

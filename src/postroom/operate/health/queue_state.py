@@ -12,6 +12,7 @@ from postroom.base.policy.culprits import find_failing_key
 from postroom.base.policy.failures import sum_recent_attempts
 from postroom.base.policy.report import backlog, main_occupant
 from postroom.base.problem import Problem, with_cause, with_errors
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
@@ -89,7 +90,7 @@ def judge_queue(state: ListedQueue, thresholds: CheckThresholds) -> list[Problem
         ]
     if state.figures is None:
         description = "The queue does not exist in the broker. No worker is running for it."
-        command = f"postroom worker {state.queue}"
+        command = shell_command(t"postroom worker {state.queue}")
         return [Problem.of_queue(state.queue, Level.CRITICAL, CheckState.NO_QUEUE, description, command)]
     return [_make_problem(state, judgement, thresholds) for judgement in checks.judge(state.observation, thresholds)]
 

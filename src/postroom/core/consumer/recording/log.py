@@ -19,6 +19,7 @@ from postroom.base.policy.verdict import AckVerdict, BuryVerdict, Verdict
 from postroom.base.settings import HISTORY_OFF
 from postroom.base.text.advice import GIVE_UP_BY_TIME
 from postroom.base.text.printable import json_line, safe
+from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole, role_by_name
 from postroom.base.wire.states import Outcome
@@ -172,13 +173,9 @@ class ConsumerLog:
         if isinstance(verdict, BuryVerdict):
             reason = h.text(headers, h.REASON).rstrip(".")
             self._record_unsuccessful(delivery, seconds, "buried", error or reason, traceback)
-            text = (
-                "is a dead letter: %s. It is not retried unless you requeue it. For details, run: postroom dead "
-                "show %s"
-            )
-            self._write_failure(
-                logging.ERROR, delivery, text, (reason, f"{delivery.queue} {delivery.message.id}"), traceback
-            )
+            text = "is a dead letter: %s. It is not retried unless you requeue it. For details, run: %s"
+            command = shell_command(t"postroom dead show {delivery.queue} {delivery.message.id}")
+            self._write_failure(logging.ERROR, delivery, text, (reason, command), traceback)
             return
         attempt = h.number(headers, h.ATTEMPTS)
         delay = verdict.delay

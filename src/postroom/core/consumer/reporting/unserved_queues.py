@@ -6,6 +6,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
@@ -29,9 +30,9 @@ async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served_na
                 prefix = next(prefix for prefix in prefixes if name.startswith(prefix))
                 short_name = name.removeprefix(prefix)
                 log.warning(
-                    "tasks wait in %s, which has no worker. To run them, start postroom worker -Q %s",
+                    "tasks wait in %s, which has no worker. To run them, start %s",
                     name,
-                    short_name,
+                    shell_command(t"postroom worker -Q {short_name}"),
                 )
             reported_names = unserved_names
         await asyncio.sleep(CHECK_INTERVAL)

@@ -8,6 +8,7 @@ from typing import Final
 
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.threads import in_background
+from postroom.base.text.shell import shell_command
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
@@ -48,8 +49,8 @@ class PauseLog:
             if name == ALL_QUEUES:
                 log.warning("everything is paused, so no job starts. To resume, run: postroom resume --all")
             else:
-                text = "%s is paused, so none of its jobs start. To resume it, run: postroom resume %s"
-                log.warning(text, name, name)
+                text = "%s is paused, so none of its jobs start. To resume it, run: %s"
+                log.warning(text, name, shell_command(t"postroom resume {name}"))
         self._logged = names
 
     async def _are_all_paused(self) -> bool:

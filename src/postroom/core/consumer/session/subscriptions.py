@@ -4,6 +4,7 @@ import logging
 import time
 from collections.abc import Callable
 
+from postroom.base.text.shell import shell_command
 from postroom.brokers.session import Session
 from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.cycle.settlement import Settlement
@@ -162,8 +163,8 @@ class Subscriptions:
     def drop(self, queue: QueueState) -> None:
         """Unsubscribes from a queue that this consumer no longer serves."""
         if not queue.subscription.is_dropped:
-            text = "this worker no longer serves %s; to see whether jobs wait there: postroom queues %s"
-            log.info(text, queue.name, queue.name)
+            text = "this worker no longer serves %s; to see whether jobs wait there: %s"
+            log.info(text, queue.name, shell_command(t"postroom queues {queue.name}"))
         queue.subscription.is_dropped = True
         self.unsubscribe(queue)
 

@@ -10,6 +10,7 @@ from postroom.base.formatting import NAMES_SHOWN, format_names, pluralize
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.base.policy.error_groups import without_details
 from postroom.base.problem import BACKLOGS, Problem, with_errors
+from postroom.base.text.shell import shell_command
 from postroom.operate.health.check_texts import NO_ANSWER, RESUME_ALL_REMEDY, describe_waiting
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY
 
@@ -118,7 +119,7 @@ def _combine(cause: _SharedCause, members: Sequence[Problem]) -> Problem:
         description = f"No worker is running for {queue_list}. {describe_waiting(count)}"
         remedy = "postroom worker"
         if len(queues) <= NAMES_SHOWN:
-            remedy += " " + " ".join(queues)
+            remedy = shell_command(t"postroom worker {list(queues)}")
         if any(member.state is CheckState.NO_CONSUMERS for member in members):
             state = CheckState.NO_CONSUMERS
     elif cause is _PAUSE_OF_ALL:

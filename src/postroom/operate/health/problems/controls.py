@@ -10,6 +10,7 @@ from postroom.base.policy.controls import Control
 from postroom.base.policy.delays import is_old_pause
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.core.queues.roles import owning_queue
 from postroom.operate.events.audit import audit_entries
@@ -49,7 +50,12 @@ def _make_unused_limits_problem(queue: str, controls: Sequence[Control]) -> Prob
         " now. Set the limits or pauses again for the new keys, and remove the unused ones."
     )
     return Problem.of_queue(
-        queue, Level.WARNING, CheckState.UNUSED_LIMITS, description, f"postroom limits {queue}", count=len(controls)
+        queue,
+        Level.WARNING,
+        CheckState.UNUSED_LIMITS,
+        description,
+        shell_command(t"postroom limits {queue}"),
+        count=len(controls),
     )
 
 
@@ -69,7 +75,7 @@ def _find_old_pause(broker: Broker, pauses: Sequence[Control], waiting_events: i
         level=Level.WARNING,
         state=CheckState.OLD_KEY_PAUSE,
         what=f"{description} {describe_waiting(waiting_events)}",
-        remedy=f"postroom limits {queue}",
+        remedy=shell_command(t"postroom limits {queue}"),
         count=waiting_events,
         since=oldest_pause.changed_at,
     )

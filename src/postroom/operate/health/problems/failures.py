@@ -32,6 +32,7 @@ from postroom.base.policy.failures import (
 from postroom.base.policy.latest_key import KeyTracker
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import steps_queue
@@ -133,7 +134,7 @@ def find_outage(state: ListedQueue) -> Iterator[Problem]:
         level=Level.CRITICAL if (outage.outage_seconds or 0.0) >= LONG_OUTAGE else Level.WARNING,
         state=CheckState.RETRYING,
         what=f"{jobs} are waiting for an outside service. It has accepted none for {describe_duration(seconds)}.",
-        remedy=f"postroom peek {state.queue} --delayed",
+        remedy=shell_command(t"postroom peek {state.queue} --delayed"),
         count=figures.ready + (figures.delayed or 0),
         since=time.time() - seconds,
     )
@@ -153,7 +154,7 @@ def find_endless_retries(state: ListedQueue) -> Iterator[Problem]:
     description = (
         f"{culprit} keeps retrying without success. It has raised Retry {worst_job.count:,} times in {duration}."
     )
-    command = f"postroom peek {queue} --delayed"
+    command = shell_command(t"postroom peek {queue} --delayed")
     common_traits = (("name", worst_job.name),) if has_own_name else ()
     problem = Problem.of_queue(
         queue, Level.WARNING, CheckState.RETRYING, description, command, count=worst_job.count, common=common_traits
@@ -177,7 +178,7 @@ def find_caught_step_failures(
         f"The step {safe(step)} has failed in {failure_count:,} of the last {flow_count:,} flows. "
         "Those flows caught the error and continued, so the step's work may be missing."
     )
-    command = f"postroom search --queue {queue} --outcome failed"
+    command = shell_command(t"postroom search --queue {queue} --outcome failed")
     yield Problem.of_queue(
         queue,
         level=Level.WARNING,
@@ -225,7 +226,7 @@ def find_expiries(state: ListedQueue) -> Iterator[Problem]:
     if name and name != queue:
         description += f" The job {safe(name)} accounts for {counts_by_name[name]:,} of them."
     description += " Expired jobs are not retried, so enqueue again those that you still need."
-    command = f"postroom search --queue {queue} --outcome dropped"
+    command = shell_command(t"postroom search --queue {queue} --outcome dropped")
     common_traits = (("name", name),) if name else ()
     yield Problem.of_queue(
         queue, Level.WARNING, CheckState.DROPPED, description, command, count=count, common=common_traits

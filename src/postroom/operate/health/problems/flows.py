@@ -10,6 +10,7 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import overdue_waits, usual_wait
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.core.queues.roles import has_flows
 from postroom.extensions.flows import waits
@@ -73,7 +74,7 @@ def _find_in_queue(queue: str, flow_rows: FlowRows) -> Iterator[Problem]:
         level=Level.WARNING,
         state=CheckState.FLOWS_WAITING,
         what=description,
-        remedy=f"postroom flows {queue}",
+        remedy=shell_command(t"postroom flows {queue}"),
         count=overdue_count,
         since=now - longest_wait,
     )

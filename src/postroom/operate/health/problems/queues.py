@@ -38,6 +38,7 @@ from postroom.base.policy.report import (
 )
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import ALL_QUEUES
@@ -125,12 +126,12 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
     reasons = _describe_causes(causes, noun, consumer_count=len(reports))
     command = problem.remedy
     if causes.slowdown:
-        command = f"postroom running {state.queue}"
+        command = shell_command(t"postroom running {state.queue}")
     common_traits = dict(_release_trait(causes.slowdown))
     occupant = main_occupant(reports)
     if occupant and not any(report.limited for report in reports):
         reasons.append(describe_occupant(occupant))
-        command = f"postroom running {occupant.queue}"
+        command = shell_command(t"postroom running {occupant.queue}")
         common_traits["occupied_by"] = occupant.queue
     if causes.usual_rate is not None or not reasons:
         reasons.append(_describe_past_burst(broker, state) or _describe_arrivals(causes, reports))
@@ -150,15 +151,15 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
         else:
             reasons.append(f"The {noun} that is furthest behind may {_describe_limits(limit)}.")
         reasons.append("More workers would not help.")
-        command = f"postroom help {problem.state.value}"
+        command = shell_command(t"postroom help {problem.state.value}")
     elif not occupant:
         reasons += _describe_slots(reports)
         is_shared = any(report.bottleneck in SHARED_BOTTLENECKS for report in reports)
         if is_shared and command == problem.remedy:
-            command = f"postroom help {problem.state.value}"
+            command = shell_command(t"postroom help {problem.state.value}")
 
     if causes.flood:
-        command = f"postroom peek {state.queue}"
+        command = shell_command(t"postroom peek {state.queue}")
         if state.put_off > figures.ready:
             command += " --delayed"
     description = f"{headline}. {' '.join(reasons)} {numbers}"
@@ -308,7 +309,7 @@ def find_slowdown(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Pro
             level=Level.WARNING,
             state=CheckState.SLOW,
             what=_describe_slowdown(slowdown),
-            remedy=f"postroom running {state.queue}",
+            remedy=shell_command(t"postroom running {state.queue}"),
             since=slowdown.since,
             common=_release_trait(slowdown),
         )
@@ -360,7 +361,7 @@ def find_cut_offs(state: ListedQueue, recorded_cut_offs: Sequence[cut_offs.CutOf
         level=Level.WARNING,
         state=CheckState.CUT_OFF,
         what=description,
-        remedy=f"postroom running {state.queue}",
+        remedy=shell_command(t"postroom running {state.queue}"),
         count=len(repeated_cut_offs),
         since=first_cut_off.at,
     )

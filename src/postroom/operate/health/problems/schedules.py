@@ -13,6 +13,7 @@ from postroom.base.policy.error_groups import signature
 from postroom.base.policy.failures import MANY_FAILURES, failures_since_success, sum_recent_attempts
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
+from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
@@ -93,9 +94,9 @@ def _check_declared_schedule(state: ListedQueue, schedule: str, snapshot: Schedu
     if attempts >= MANY_FAILURES:
         latest_failure = failures[0]
         description = f"The scheduled job ({schedule}) keeps failing. {describe_failed_attempts(failures)}"
-        command = f"postroom peek {queue} --delayed"
+        command = shell_command(t"postroom peek {queue} --delayed")
         if latest_failure.fate == "buried":
-            command = f"postroom dead list {queue}"
+            command = shell_command(t"postroom dead list {queue}")
         problem = Problem.of_queue(
             queue, Level.CRITICAL, CheckState.SCHEDULE_BROKEN, description, command, count=attempts
         )
@@ -114,10 +115,10 @@ def _check_lateness(
         return
     if state is not None and state.running is not None:
         cause = f"An earlier job is still running, and may be stuck. {describe_running(state.running)}"
-        command = f"postroom running {queue}"
+        command = shell_command(t"postroom running {queue}")
     elif state is not None and not state.figures_or_empty.consumers:
         cause = f"No worker is running for the queue {queue}."
-        command = f"postroom worker {queue}"
+        command = shell_command(t"postroom worker {queue}")
     else:
         cause = "No worker has enqueued its job, possibly because the workers run older code."
         command = "postroom schedule"
