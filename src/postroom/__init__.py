@@ -32,6 +32,7 @@ from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.extensions import Builtin, Extensions
 from postroom.core.runtime.registry import Registry
 from postroom.core.runtime.runtime import Runtime, configure, current, start
+from postroom.core.runtime.tenant import set_tenant
 from postroom.errors import DeclarationError, StepFailed
 from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
@@ -119,6 +120,7 @@ __all__ = [
     "restart_output",
     "rewind_flow",
     "send_event",
+    "set_tenant",
     "write_output",
 ]
 

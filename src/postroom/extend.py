@@ -14,6 +14,8 @@ To reach the process's state
     broker. ``settings_without_broker`` is for code that must work without one, and ``setting`` reads just one.
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
     history, and whose ``LastWrite`` is stored after it. ``await_on_loop`` lets a synchronous handler await something.
+    ``current_tenant`` returns the caller's tenant, in async code within ``in_callers_context`` or a function
+    ``with_callers_context``.
 To declare a queue
     ``OPTIONS`` defines each option with its ``Scope``, and ``option_names`` lists those of an ``Api``. Their typed
     signatures are ``QueueOptions`` and ``HandlerDecorator``. ``resolve_queue`` finds or declares a handler's queue.
@@ -30,9 +32,9 @@ To find a declaration
     application, and ``import_job_module`` imports one of the former.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
-    ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``, ``delay_in_broker``,
-    ``send_messages`` and ``asend_messages`` do parts of that. ``typed_payload_checks`` see the JSON that somebody
-    has typed.
+    ``plain_message_of``, ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``,
+    ``delay_in_broker``, ``send_messages`` and ``asend_messages`` do parts of that. ``typed_payload_checks`` see the
+    JSON that somebody has typed.
     ``refuse_async`` guards a blocking function. ``joins_at_call`` and
     ``in_callers_transaction`` tie an async one to its caller's transaction, and ``uncommitted`` says whether that
     transaction still holds an event.
@@ -98,6 +100,7 @@ lazy from postroom.core.publish.messages import (
     messages_of,
     nearest_priority,
     new_message,
+    plain_message_of,
     typed_payload_checks,
 )
 lazy from postroom.core.publish.publish import (
@@ -176,3 +179,4 @@ lazy from postroom.core.runtime.runtime import (
     settings_without_broker,
 )
 lazy from postroom.core.runtime.statements import StatementScope, StatementWatch
+lazy from postroom.core.runtime.tenant import current_tenant, in_callers_context, set_tenant, with_callers_context

@@ -196,14 +196,17 @@ class SQLAlchemyDatabase:
         return CancelOutcome.DEFERRED
 
     def _hold(self, uses: list[SessionUse], operation: QueueOperation) -> None:
-        held = held_operations.HeldOperation(
-            name=operation.describe(),
-            write=operation.write,
-            at_once=operation.release,
-            binding=self.binding,
-            events=operation.uncommitted(),
-        )
-        operation.join(partial(held_operations.hold, uses, held))
+        def hold() -> None:  # The ids are final only within ``join``.
+            held = held_operations.HeldOperation(
+                name=operation.describe(),
+                write=operation.write,
+                at_once=operation.release,
+                binding=self.binding,
+                events=operation.uncommitted(),
+            )
+            held_operations.hold(uses, held)
+
+        operation.join(hold)
 
     def in_transaction(self) -> bool:
         return bool(sessions.candidates(self.binding))

@@ -151,7 +151,7 @@ def test_options_reach_the_queue_the_worker_and_the_publish(postroom):
     in_berlin.enqueue(delay=1)
     in_berlin.with_options(job_id="latest").enqueue(delay=2)
     postroom.drain()
-    assert seen == [(2, "all", "latest", {"tenant": "berlin"})]
+    assert seen == [(2, "all", "latest@tenant=berlin", {"tenant": "berlin"})]
     assert rebuild.queue.max_attempts == 2
     with pytest.raises(PostroomError, match=r"has no option 'dealy'.*delay"):
         rebuild.with_options(dealy=1)

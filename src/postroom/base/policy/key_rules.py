@@ -12,6 +12,7 @@ from msgspec import Struct
 from postroom.base.wire import headers as h
 from postroom.base.wire import stored_keys
 from postroom.base.wire.message import Headers, bounded_key
+from postroom.base.wire.tenants import tenant_of
 
 Keep = Literal["latest", "first"]
 
@@ -224,12 +225,12 @@ def unique_key(headers: Headers) -> UniqueKey | None:
     version = h.number(headers, h.VERSION, 1)
     key = h.key(headers, h.UNIQUE_KEY)
     if key is not None:
-        return stored_keys.tenant_suffix(headers), key, version
+        return tenant_of(headers).key_suffix, key, version
     field = h.text(headers, h.UNIQUE_BY)
     key = h.key(headers, h.LIMIT_KEY)
     if not field or key is None:
         return None
-    return field + stored_keys.tenant_suffix(headers), key, version
+    return field + tenant_of(headers).key_suffix, key, version
 
 
 def _line_name(kind: str, headers: Headers, header: str) -> str:

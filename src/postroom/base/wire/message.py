@@ -26,7 +26,7 @@ MAX_HEADERS_BYTES: Final = 32_768
 """The limit for all headers of an event together, counting 10 bytes of overhead for each."""
 
 _HEADER_OVERHEAD_BYTES: Final = 10
-_MAX_ID_LENGTH: Final = 128
+MAX_ID_LENGTH: Final = 128
 _MAX_ID_BYTES: Final = 255
 
 MAX_HEADER_NAME_BYTES: Final = 128
@@ -142,7 +142,7 @@ def check_id(queue: str, event_id: str) -> None:
     """Raises PostroomError if the value is not a valid id for an event."""
     is_valid = (
         isinstance(event_id, str)
-        and 0 < len(event_id) <= _MAX_ID_LENGTH
+        and 0 < len(event_id) <= MAX_ID_LENGTH
         and event_id.isprintable()
         and _utf8_length(event_id) <= _MAX_ID_BYTES
     )

@@ -23,6 +23,7 @@ from . import headers as h
 from .key_text import NoKey, key_of
 from .message import Headers, bounded_key
 from .secret import Secret
+from .tenants import NO_TENANT, Tenant, tenant_of
 
 WHOLE_PAYLOAD: Final = "."
 """The name of the field that is the payload itself, as for a flow with one parameter."""
@@ -135,29 +136,18 @@ def labelled_key(label: str, key: str) -> str:
     return bounded_key(f"{label}={key}")
 
 
-def has_unique_key(headers: Headers) -> bool:
-    return h.UNIQUE_BY in headers or h.UNIQUE_KEY in headers
-
-
-def tenant_suffix(headers: Headers) -> str:
-    """Returns what tells the unique keys of an event's tenant from those of others, or "" if it has no tenant."""
-    suffix = ""
-    for header in (h.TENANT, h.TENANT_SCHEMA):
-        if header in headers:
-            suffix += f"@{headers[header]}"
-    return suffix
-
-
-def add_tenant_to_unique_key(headers: Headers) -> None:
-    """Gives each tenant its own line, and so its own debounce and retries. A key that ``limit_by`` counts stays."""
+def add_tenant_to_unique_key(headers: Headers, former: Tenant = NO_TENANT) -> None:
+    """Gives each tenant its own line, and so its own debounce and retries. A key that ``limit_by`` counts stays.
+    ``former`` is the tenant that has been added before."""
     if h.UNIQUE_KEY in headers:
         header = h.UNIQUE_KEY
     elif h.UNIQUE_BY in headers and h.LIMIT_BY not in headers:
         header = h.LIMIT_KEY
     else:
         return
-    suffix = tenant_suffix(headers)
-    headers[header] = bounded_key(h.text(headers, header).removesuffix(suffix) + suffix)
+    tenant = tenant_of(headers)
+    if tenant != former:
+        headers[header] = bounded_key(h.text(headers, header).removesuffix(former.key_suffix) + tenant.key_suffix)
 
 
 def describe_source(text: str | None) -> str:

@@ -14,7 +14,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.message import Headers
-from postroom.base.wire.stored_keys import WHOLE_PAYLOAD, tenant_suffix
+from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
+from postroom.base.wire.tenants import tenant_of
 
 from .attempt import MAX_VALUES, RecordedAttempt, storable, values_in
 
@@ -111,7 +112,7 @@ class DetailRule(Struct, frozen=True, omit_defaults=True):
         for path, values in values_in(payload, self.paths).items():
             fields[self.parameter if path == WHOLE_PAYLOAD else path] = values
         for header, name in self.key_headers.items():
-            key = storable(h.text(headers, header).removesuffix(tenant_suffix(headers)))
+            key = storable(h.text(headers, header).removesuffix(tenant_of(headers).key_suffix))
             if header == h.UNIQUE_KEY:
                 _, _, key = key.partition("=")
             if key and key not in fields.setdefault(name, []):

@@ -10,6 +10,7 @@ from inspect import markcoroutinefunction
 from typing import Any
 
 from postroom.core.runtime.runtime import current
+from postroom.core.runtime.tenant import in_callers_context
 
 
 def joins_at_call[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -30,6 +31,7 @@ def in_callers_transaction[T](
     ``outbox=False`` or a ``connection``. Python uses ``name`` if it warns that nobody has awaited it."""
     database = current().database
     joins = options.get("outbox", True) and options.get("connection") is None
+    start = partial(in_callers_context, start)
     coroutine = database.for_task(start) if joins and database is not None else start()
     coroutine.__qualname__ = name  # type: ignore[attr-defined]
     return coroutine

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
@@ -33,9 +34,11 @@ from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Route
 from postroom.core.runtime.attempt import running
 from postroom.core.runtime.runtime import current
+from postroom.core.runtime.tenant import context_headers
 from postroom.errors import PostroomError, WrongPayload
 
 from .cancelled_ids import take_cancelled
+from .chosen_ids import Draft, give_id_to_tenant
 
 typed_payload_checks: Final[dict[Any, Callable[[Any], None]]] = {}
 """For a type of payload, a function that warns of the mistakes in a typed one which the type itself allows."""
@@ -64,8 +67,23 @@ NO_OPTIONS: Final = PublishOptions()
 
 
 def message_of(route: Route[Any], content: Content, options: PublishOptions = NO_OPTIONS) -> Message:
-    """Returns the message for a new event. Raises WrongPayload for a wrong key, and PostroomError for an option."""
-    headers = content.headers | _headers_of(route, options) | current().extensions.context_headers()
+    """Returns the message for a new event. An id in the options is completed when the message is sent. Raises
+    WrongPayload for a wrong key, and PostroomError for an option."""
+    message = plain_message_of(route, content, options)
+    if options.event_id is None:
+        return message
+    return Draft(message.id, message.body, message.headers, message.published, partial(_complete, route, options))
+
+
+def _complete(route: Route[Any], options: PublishOptions, message: Message) -> None:
+    give_id_to_tenant(route.name, _job_of(route, message.headers), message)
+    if take_cancelled(route.name, message.id):
+        message.headers[_replacement_header(route, options)] = True
+
+
+def plain_message_of(route: Route[Any], content: Content, options: PublishOptions) -> Message:
+    """Does what ``message_of`` does, but keeps the id in the options whatever the tenant is."""
+    headers = context_headers() | content.headers | _headers_of(route, options)
     event_id = options.event_id
     if event_id is None:
         event_id = new_id()
@@ -75,8 +93,7 @@ def message_of(route: Route[Any], content: Content, options: PublishOptions = NO
         event_id = id_for_job(job, event_id)
         check_id(route.name, event_id)
     published = time_of_day.now() if options.event_id is None else time_of_day.distinct_now()
-    is_cancelled = options.event_id is not None and take_cancelled(route.name, event_id)
-    if is_cancelled or options.replace:
+    if options.replace:
         headers[_replacement_header(route, options)] = True
     headers = _with_parent(route, event_id, headers)
     if route.has_keys:
@@ -101,7 +118,7 @@ def _replacement_header(route: Route[Any], options: PublishOptions) -> str:
 
 def messages_of(route: Route[Any], contents: Iterable[Content], options: PublishOptions) -> list[Message]:
     """Does what ``message_of`` does for many events, each of which gets a new id."""
-    common_headers = _with_parent(route, None, _headers_of(route, options) | current().extensions.context_headers())
+    common_headers = _with_parent(route, None, context_headers() | _headers_of(route, options))
     contents = list(contents)
     ids = new_ids(len(contents))
     if job := _job_of(route, common_headers):
@@ -131,7 +148,7 @@ def new_message(
     nearest that it has."""
     options = PublishOptions(event_id=event_id, name=name, priority=nearest_priority(route, priority))
     content = route.content(payload)
-    return message_of(route, Content(content.body, (headers or {}) | content.headers), options)
+    return plain_message_of(route, Content(content.body, (headers or {}) | content.headers), options)
 
 
 def content_of_json(route: Route[Any], data: Any, original: Headers | None = None) -> Content:

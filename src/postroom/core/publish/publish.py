@@ -7,11 +7,12 @@ from functools import partial
 from typing import Any
 
 from postroom.base.system.threads import is_service_thread, refuse_on_a_loop, start
-from postroom.base.wire.headers import NOT_BEFORE
+from postroom.base.wire import headers as h
 from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
 from postroom.base.wire.reserved_names import CONTROLS
-from postroom.base.wire.stored_keys import add_tenant_to_unique_key, has_unique_key
+from postroom.base.wire.stored_keys import add_tenant_to_unique_key
 from postroom.base.wire.stream import is_stream
+from postroom.base.wire.tenants import tenant_of
 from postroom.brokers.abilities import keeps_lines
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.queues import registry
@@ -22,6 +23,7 @@ from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError, PublishUnknown, Unsupported
 
 from .caller_transaction import joins_at_call
+from .chosen_ids import Draft
 from .messages import PublishOptions, content_of_json, delay_in_seconds, message_of, messages_of
 
 
@@ -275,7 +277,7 @@ def delay_in_broker(route: Route[Any], messages: Sequence[Message], options: Pub
             "or remove unique_by and enqueue with a job_id and replace=True"
         )
     for message in messages:
-        message.headers[NOT_BEFORE] = current().clock() + delay
+        message.headers[h.NOT_BEFORE] = current().clock() + delay
     return 0.0
 
 
@@ -287,10 +289,8 @@ async def asend_messages(
     if connection is None and outbox and (database := current().database) is not None:
         await database.apublish(queue, messages, delay)
     else:
-        # A unique key includes the tenant, which only the thread of the application's database may know.
-        is_unique = any(has_unique_key(message.headers) for message in messages)
         send = partial(_send_messages, queue, messages, delay, outbox, None)
-        await in_thread(send, connection, outbox=outbox or is_unique)
+        await in_thread(send, connection, outbox=outbox)
     await current().workers.after_enqueue_async()
 
 
@@ -384,16 +384,30 @@ def deliver(
         runtime.extensions.of_queue(queue).on_published(messages, is_forwarded=is_forwarded)
 
 
-def surrounded(queue: str, messages: Sequence[Message], publish: Callable[[], None]) -> None:
-    """Calls ``publish`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has
-    added a header that no broker would carry."""
+def surrounded(
+    queue: str, messages: Sequence[Message], publish: Callable[[], None], fixed_headers: Headers | None = None
+) -> None:
+    """Calls ``publish`` inside the ``around_publish`` of all extensions, which cannot change ``fixed_headers``.
+    Raises PostroomError if one of them has added a header that no broker would carry, or if a ``Draft`` cannot be
+    completed."""
     extensions = current().extensions.select(Extension.around_publish)
     if not extensions or queue == CONTROLS:
+        _complete_drafts(messages)
         publish()
         return
     messages = list(messages)
+    tenants = [(message, tenant_of(message.headers)) for message in messages]
     with entered([partial(extension.around_publish, queue, messages) for extension in extensions]):
-        for message in messages:
+        for message, tenant in tenants:
+            if tenant.name and not tenant_of(message.headers).name:
+                message.headers[h.TENANT] = tenant.name  # Middleware that knows no tenant does not remove one.
+            message.headers.update(fixed_headers or {})
             check_headers(queue, message.headers)
-            add_tenant_to_unique_key(message.headers)
+            add_tenant_to_unique_key(message.headers, former=tenant)
+        _complete_drafts(messages)
         publish()
+
+
+def _complete_drafts(messages: Sequence[Message]) -> None:
+    if len(messages) == 1 and type(draft := messages[0]) is Draft:  # A draft is always sent alone.
+        draft.complete(draft)

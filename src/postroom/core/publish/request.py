@@ -13,6 +13,7 @@ from postroom.base.wire.reply import Reply, decode_reply
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.runtime import current
+from postroom.core.runtime.tenant import with_callers_context
 from postroom.errors import NoReply, PostroomError
 
 from .messages import PublishOptions, message_of
@@ -78,6 +79,7 @@ def queue_json_request[P](
     return decode_reply(name, outcome[0])
 
 
+@with_callers_context
 async def aqueue_json_request[P](
     queue: Queue[P] | str,
     payload: P,

@@ -16,7 +16,7 @@ An extension overrides the hooks that it needs, and the core calls no others. On
 Where several extensions surround something, the first one is the outermost. ``extensions`` defines their order.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -153,6 +153,11 @@ class Extension:
         """Returns the headers that give a new event the caller's context. Unlike ``around_publish``, it always runs
         in the caller's own thread or task."""
         return {}
+
+    def with_context[T](self, start: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Coroutine[Any, Any, T]]:
+        """Returns a function that awaits ``start()`` where ``context_headers`` are those of the async code that calls
+        this. Override it if they depend on more than context variables."""
+        return start
 
     def uses_local_times(self) -> bool:
         """Returns whether a ``datetime`` without a time zone means the process's local time in this application."""

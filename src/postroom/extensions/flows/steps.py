@@ -175,7 +175,7 @@ class ParallelItems(Struct):
         if not job.is_flow:
             body = job.route.check_size(with_shapes(job.function, job.arguments.payload(args, call.kwargs), body))
             headers |= self._job_headers(once=call.once)
-        options = PublishOptions(event_id=_NO_ID, priority=nearest_priority(job.route, priority))
+        options = PublishOptions(priority=nearest_priority(job.route, priority))
         return job.message(Content(body, headers), options)
 
     def _job_headers(self, once: bool) -> Headers:

@@ -26,7 +26,7 @@ from postroom.extend import (
     current,
     current_attempt,
     find_route,
-    message_of,
+    plain_message_of,
     queue_json_publish,
     send_messages,
 )
@@ -138,4 +138,4 @@ def message_for(schedule: StoredSchedule, event_id: str) -> Message:
     """Returns an event of the schedule's job. Raises UnknownQueue, WrongPayload, and what an ``upgrade`` raises."""
     route = find_route(schedule.job)
     content = content_of_stored(route, schedule.payload, schedule.headers, version=schedule.version)
-    return message_of(route, content, PublishOptions(event_id=event_id))
+    return plain_message_of(route, content, PublishOptions(event_id=event_id))

@@ -1,5 +1,6 @@
 """Enqueues a job by hand, and runs a finished one again with the arguments that the history has kept."""
 
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -13,6 +14,7 @@ from postroom.base.wire.call_details import SHAPES, details_in
 from postroom.base.wire.codec import BadBody, parse, parse_exactly, to_json
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.states import EventState
+from postroom.base.wire.tenants import tenant_of, whole_id
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.publish.messages import PublishOptions, content_of_json, message_of, nearest_priority
 from postroom.core.publish.publish import delay_in_broker, deliver, surrounded
@@ -155,7 +157,7 @@ def typed_message(route: Route[Any], payload: Any, options: PublishOptions, orig
         headers=original.context,
     )
     message = message_of(route, content_of_json(route, payload, headers), options)
-    if message.id == original.id:
+    if whole_id(message.id, tenant_of(headers), route.job) == original.id:
         raise PostroomError(f"job {original.id} of {route.name} is run again as a new job: give another id, or none")
     if h.TENANT_SCHEMA in headers:
         message.headers[h.TENANT_SCHEMA] = headers[h.TENANT_SCHEMA]
@@ -196,13 +198,8 @@ def _is_unedited(old_value: Any, new_value: Any, path: list[str]) -> bool:
 def publish_typed(route: Route[Any], message: Message, options: PublishOptions, original: KeptCall | None) -> None:
     """Publishes a ``typed_message`` at once, outside any transaction. Raises NotPublished and PublishUnknown."""
     delay = delay_in_broker(route, [message], options)
-
-    def publish() -> None:
-        if original is not None:  # Middleware may have replaced the job's tenant with the operator's.
-            message.headers.update(original.context)
-        deliver(route.name, [message], delay)
-
-    surrounded(route.name, [message], publish)
+    fixed_headers = None if original is None else original.context  # Middleware knows only the operator's tenant.
+    surrounded(route.name, [message], partial(deliver, route.name, [message], delay), fixed_headers)
 
 
 def describe_enqueue(queue: str, job_id: str, original: KeptCall | None = None) -> str:
