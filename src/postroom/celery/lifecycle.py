@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import Context
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, Final
@@ -139,7 +140,9 @@ class Lifecycle:
         yield
         signals.worker_process_shutdown.send(sender=self.hostname, pid=os.getpid(), exitcode=0)
         if services and self.forks and os.getpid() != self.pid:
-            threading.Thread(target=_exit_despite, args=(services,), name="postroom-exit", daemon=True).start()
+            threading.Thread(
+                target=_exit_despite, args=(services,), name="postroom-exit", daemon=True, context=Context()
+            ).start()
 
     def drop_inherited_connections(self) -> None:
         """Has Celery and its result backends forget the connections of the main process, if this is a fork of it."""

@@ -13,6 +13,7 @@ from kombu.exceptions import EncodeError
 from msgspec import Struct
 
 from postroom.base import exception_text
+from postroom.base.system.contexts import uninherited
 
 from .endings import ResultNotStored, send_failure
 
@@ -25,7 +26,7 @@ class TraceState(Struct):
     outcome: trace.TraceInfo | None = None
 
 
-progress: Final[ContextVar[TraceState | None]] = ContextVar("postroom_celery_progress", default=None)
+progress: Final[ContextVar[TraceState | None]] = uninherited("postroom_celery_progress", default=None)
 
 
 def build_tracer(app: Celery, task: Task, hostname: str) -> Any:

@@ -9,6 +9,7 @@ read emails. So keep the dashboard on 127.0.0.1, and open it through SSH: ``ssh 
 
 import signal
 import threading
+from contextvars import Context
 from typing import Any
 
 from postroom.base.settings import DJANGO
@@ -51,6 +52,6 @@ def run(args: Any) -> None:
         raise PostroomError(f"cannot listen on {host}:{port} ({reason}): give another port with --listen") from None
     for number in (signal.SIGTERM, signal.SIGINT):
         # `shutdown` waits for this thread.
-        signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())
+        signal.signal(number, lambda *_: threading.Thread(target=server.shutdown, context=Context()).start())
     show(f"{url(host, port)}/?token={token}", flush=True)
     server.serve_forever()

@@ -16,6 +16,7 @@ from django.db import Error, connections, router, transaction
 from django.db.models import Model
 from django.db.utils import ConnectionRouter
 
+from postroom.base.system.contexts import uninherited
 from postroom.base.wire.event import Event
 from postroom.extend import ConsumeMiddleware, Handler
 
@@ -24,7 +25,7 @@ ASSUMED_LAG: Final = 10.0
 CHECK_INTERVAL: Final = 0.1
 """The least seconds between two questions of one attempt to a replica."""
 
-_replicas: ContextVar[dict[tuple[str, str], _Replica] | None] = ContextVar("postroom_replicas", default=None)
+_replicas: ContextVar[dict[tuple[str, str], _Replica] | None] = uninherited("postroom_replicas", default=None)
 """What the running attempt knows of each replica, by its alias and that of its primary."""
 
 

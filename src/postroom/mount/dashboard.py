@@ -4,7 +4,6 @@ import hmac
 import secrets
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextvars import Context
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -45,7 +44,7 @@ class Dashboard:
         """Returns a future for the dashboard's response, which is computed on a new thread and in an empty context.
         So what an action publishes never joins the transaction in which the application has read its user, and which
         nobody commits."""
-        return in_background(partial(Context().run, self._answer, request), "postroom-dashboard")
+        return in_background(partial(self._answer, request), "postroom-dashboard")
 
     def _answer(self, request: Request) -> Response:
         user = request.user

@@ -6,6 +6,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
+from contextvars import Context
 from typing import ClassVar
 from uuid import uuid4
 
@@ -57,7 +58,7 @@ class BackgroundPublisher[T](ABC):
             if self._thread is None:
                 # Not a daemon, so that Python waits at exit until this thread has published the rest.
                 name = f"postroom-{self.queue.name}"
-                thread = threading.Thread(target=self._publish_regularly, name=name, daemon=False)
+                thread = threading.Thread(target=self._publish_regularly, name=name, daemon=False, context=Context())
                 thread.start()
                 self._thread = thread
 

@@ -10,12 +10,14 @@ from typing import Any, Final
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
+from postroom.base.system.contexts import uninherited
+
 from .shared_transaction import GuestConnection
 from .writes import TransactionMark, moments
 
 _BARE: Final = "_postroom_transaction"
 
-_begun: Final[ContextVar[tuple[weakref.ref[BareTransaction], ...]]] = ContextVar("postroom_connections", default=())
+_begun: Final[ContextVar[tuple[weakref.ref[BareTransaction], ...]]] = uninherited("postroom_connections", default=())
 
 
 class StandIn(Session):

@@ -18,6 +18,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
+from postroom.base.system.contexts import uninherited
 from postroom.errors import PostroomError
 from postroom.extend import current
 
@@ -31,7 +32,7 @@ log = logging.getLogger("postroom")
 Ending = tuple[Session, Callable[[], None]]
 """A session, and the function that closes it or rolls it back."""
 
-running: Final[ContextVar[EventSessions | None]] = ContextVar("postroom_event_sessions", default=None)
+running: Final[ContextVar[EventSessions | None]] = uninherited("postroom_event_sessions", default=None)
 
 
 class EventSessions:

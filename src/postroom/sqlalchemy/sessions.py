@@ -1,8 +1,8 @@
 """Finds the session that a publish without ``connection=`` joins.
 
 A context variable lists the sessions that were created or used in a context. Child tasks inherit that list, so each
-entry names its task, and other tasks ignore it. A thread that has inherited the list works for the task that waits
-for it, and may use every entry. FastAPI runs a blocking dependency in a copy of the context that it then discards, so
+entry names its task, and other tasks ignore it. A thread that was handed a copy of the context works for the task
+that waits for it, and may use every entry. FastAPI runs a blocking dependency in a copy that it then discards, so
 such sessions are also listed in the ``SessionScope`` of their request.
 
 A *bystander* is a session of the task that has started this one, a session of another database, or a bare connection.
@@ -25,6 +25,7 @@ from msgspec import Struct
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
+from postroom.base.system.contexts import is_inherited_context, uninherited
 from postroom.errors import PostroomError, SettingsError
 from postroom.extend import current
 
@@ -155,11 +156,11 @@ class SessionScope:
         return max(use.last_used, writes_of(session).latest_statement) < self._answered
 
 
-scope: Final[ContextVar[SessionScope | None]] = ContextVar("postroom_scope", default=None)
-_entries: Final[ContextVar[tuple[_TaskSessionUse, ...]]] = ContextVar("postroom_sessions", default=())
-_chosen: Final[ContextVar[tuple[SessionUse, ...] | None]] = ContextVar("postroom_chosen_sessions", default=None)
-_called_in: Final[ContextVar[_DelegatedPublish | None]] = ContextVar("postroom_called_in", default=None)
-_sender: Final[ContextVar[_Task | None]] = ContextVar("postroom_sender", default=None)
+scope: Final[ContextVar[SessionScope | None]] = uninherited("postroom_scope", default=None)
+_entries: Final[ContextVar[tuple[_TaskSessionUse, ...]]] = uninherited("postroom_sessions", default=())
+_chosen: Final[ContextVar[tuple[SessionUse, ...] | None]] = uninherited("postroom_chosen_sessions", default=None)
+_called_in: Final[ContextVar[_DelegatedPublish | None]] = uninherited("postroom_called_in", default=None)
+_sender: Final[ContextVar[_Task | None]] = uninherited("postroom_sender", default=None)
 _unreachable: Final[weakref.WeakSet[SessionUse]] = weakref.WeakSet()
 """The open sessions of blocking dependencies whose request has no scope."""
 
@@ -178,7 +179,10 @@ def candidates(binding: Binding) -> list[SessionUse]:
     if chosen is None:
         if current_scope is not None and task in (None, current_scope.task):
             uses.update(current_scope.shared)
-        uses.update(use_of(session) for session in binding.sessions_in_scope(create=False))
+        scoped = [use_of(session) for session in binding.sessions_in_scope(create=False)]
+        if is_inherited_context():  # It may have the starter's scope, such as Flask's app context.
+            scoped = [use for use in scoped if use.opener.thread == threading.get_ident()]
+        uses.update(scoped)
     joinable = _of_database(uses.difference(chosen or ()), binding) + [use for use in chosen or () if use.is_open]
     if not joinable and chosen is None:
         if current_scope is None:

@@ -26,13 +26,14 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
 from postroom.base.databases.dialect import OWN_STATEMENT
+from postroom.base.system.contexts import uninherited
 from postroom.errors import DeclarationError, PostroomError
 
 from .binding import Binding
 from .internals import BorrowedConnection, intercept_connections, is_autocommit
 from .writes import BOOKKEEPING, Evidence, TransactionMark, evidence_of
 
-_current: ContextVar[SharedTransaction | None] = ContextVar("postroom_shared_transaction", default=None)
+_current: ContextVar[SharedTransaction | None] = uninherited("postroom_shared_transaction", default=None)
 
 
 def current_transaction() -> SharedTransaction | None:

@@ -4,11 +4,11 @@ import asyncio
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from contextvars import copy_context
 
 from postroom.base.settings import HistoryOptions
+from postroom.base.system.isolated_threads import IsolatedThreadPool
 from postroom.base.system.libraries import imported
 from postroom.core.queues.project import is_own_package
 from postroom.core.runtime.attempt import running
@@ -91,7 +91,7 @@ class InlineWorkers(Workers):
             internals.wait_in_greenlet(self.call_in_thread(self._run_new_jobs))
         else:
             # A blocking call occupies the test's event loop, so async jobs need another one.
-            with closing(HandlerLoop()) as loop, ThreadPoolExecutor(1) as thread:
+            with closing(HandlerLoop()) as loop, IsolatedThreadPool(1) as thread:
                 context = copy_context()
                 context.run(current_loop.set, loop)
                 thread.submit(context.run, self._run_new_jobs).result()

@@ -1,8 +1,9 @@
 """The threads that block on behalf of a task that has a transaction open."""
 
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import Final
+
+from postroom.base.system.isolated_threads import IsolatedThreadPool
 
 MAX_THREADS: Final = 1000
 """The maximum number of threads, which is meant never to be reached.
@@ -12,9 +13,9 @@ calls that wait for a lock could occupy them all while the lock's holder needs o
 
 
 @cache
-def transaction_threads(pid: int) -> ThreadPoolExecutor:
+def transaction_threads(pid: int) -> IsolatedThreadPool:
     """Returns this process's threads for work that a task with an open transaction waits for.
 
     ``pid`` is only the key of the cache, so that a forked process gets threads of its own.
     """
-    return ThreadPoolExecutor(MAX_THREADS, "postroom-transaction")
+    return IsolatedThreadPool(MAX_THREADS, "postroom-transaction")

@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
@@ -49,6 +50,10 @@ _collector: Final = ServiceThread("postroom-collector", _collect, lambda: None, 
 class _ThreadState(threading.local):
     was_interrupted = False
 
+    def __init__(self) -> None:
+        self.context = Context()
+        """The context in which a pool runs the thread's next call."""
+
 
 _this_thread: Final = _ThreadState()
 
@@ -69,7 +74,9 @@ class _PooledCall(Struct):
 
 class ShrinkingThreadPool(Executor):
     """Runs an event loop's calls like a ``ThreadPoolExecutor``, but its idle threads end unless ``is_reserved`` is
-    set. If the system refuses a thread, the call waits for one."""
+    set. If the system refuses a thread, the call waits for one.
+
+    Each call begins with an empty context, except that the calls of one reservation share theirs."""
 
     def __init__(self, name: str, max_threads: int) -> None:
         self.is_reserved = False
@@ -135,7 +142,7 @@ class ShrinkingThreadPool(Executor):
 
     def _start_thread(self) -> bool:
         """Adds a thread, and returns False if the system refuses it. The caller holds the lock."""
-        thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+        thread = threading.Thread(target=self._run, name=self._name, daemon=True, context=Context())
         try:
             thread.start()
         except RuntimeError:
@@ -165,7 +172,9 @@ class ShrinkingThreadPool(Executor):
                     has_expired = not self.is_reserved and not has_children()
             call = self._calls.popleft()
         if call.future.set_running_or_notify_cancel():
-            call_into_future(call.future, call.function)
+            call_into_future(call.future, partial(_this_thread.context.run, call.function))
+        if not call.keeps_reservation:
+            _this_thread.context = Context()
         if _this_thread.was_interrupted and not call.keeps_reservation and not has_children():
             return not self._leave()
         return True

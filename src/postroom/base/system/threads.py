@@ -17,6 +17,7 @@ import time
 from _queue import Empty, SimpleQueue  # queue's own may be gevent's
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import Context
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -215,7 +216,8 @@ def off_the_loop[T](work: Callable[[], T], seconds: float = 30.0) -> T:
 
 
 def in_background[T](work: Callable[[], T], name: str = "postroom-background") -> Future[T]:
-    """Calls ``work`` on a new daemon thread, and returns a future of its result, which cannot be cancelled.
+    """Calls ``work`` on a new daemon thread with an empty context, and returns a future of its result, which cannot
+    be cancelled.
 
     Python does not join this thread at its exit, as it does those of ``asyncio.to_thread``.
     """
@@ -223,7 +225,7 @@ def in_background[T](work: Callable[[], T], name: str = "postroom-background") -
 
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
-    threading.Thread(target=call_into_future, args=(future, work), name=name, daemon=True).start()
+    threading.Thread(target=call_into_future, args=(future, work), name=name, daemon=True, context=Context()).start()
     return future
 
 

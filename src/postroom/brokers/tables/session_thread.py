@@ -8,6 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from typing import Any, ClassVar
 
@@ -56,7 +57,9 @@ class SessionThread[S: TableSubscription](ABC):
     def start(self) -> asyncio.Future[None]:
         """Starts the thread. The future is done when the session is registered; it fails with BrokerError."""
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name=f"postroom-{self._kind}-session", daemon=True)
+            self._thread = threading.Thread(
+                target=self._run, name=f"postroom-{self._kind}-session", daemon=True, context=Context()
+            )
             self._thread.start()
         return self._started
 

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
+from contextvars import Context
 from functools import partial
 from typing import Any
 
@@ -53,7 +54,7 @@ def run(
     broker = new_broker(declared.broker, declared.secrets, environment=declared.environment)
     log = ConsumerLog(prints=prints)
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
+    threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True, context=Context()).start()
     handlers_loop = CallersLoop()
     current_loop.set(handlers_loop)
 

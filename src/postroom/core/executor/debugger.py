@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextvars import Context
 from typing import Any, Final
 
 from .protocol import DebuggerStarted
@@ -70,7 +71,9 @@ class DebuggerSupport:
             return
         fcntl.flock(terminal, fcntl.LOCK_EX)
         self._thread_with_terminal = threading.get_ident()
-        threading.Thread(target=self._release, args=(terminal, slots), name="postroom-debugger", daemon=True).start()
+        threading.Thread(
+            target=self._release, args=(terminal, slots), name="postroom-debugger", daemon=True, context=Context()
+        ).start()
 
     def _release(self, terminal: int, slots: list[Slot]) -> None:
         while any(slot.place for slot in slots):

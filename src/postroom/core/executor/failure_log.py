@@ -3,6 +3,7 @@
 import threading
 import traceback
 from contextlib import suppress
+from contextvars import Context
 from queue import SimpleQueue
 from typing import Final
 
@@ -23,7 +24,7 @@ class FailureLog:
 
     def put(self, failure: LogFailure) -> None:
         if self._thread is None:
-            thread = threading.Thread(target=self._run, name="postroom-log", daemon=True)
+            thread = threading.Thread(target=self._run, name="postroom-log", daemon=True, context=Context())
             with suppress(RuntimeError):  # If the system refuses the thread, the next record tries again.
                 thread.start()
                 self._thread = thread

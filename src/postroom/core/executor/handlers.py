@@ -5,6 +5,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import Context
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
@@ -117,7 +118,9 @@ class Handlers:
             maintenance.append(self._report_database_use)
         maintenance += [function for runner, _ in self._started for function in runner.maintenance]
         if maintenance:
-            threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
+            threading.Thread(
+                target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True, context=Context()
+            ).start()
 
     def run(self, inbox: Iterator[Any]) -> None:
         """Runs the events from ``inbox`` until a ``Stop``. Then gives back the unstarted ones, waits for the running
@@ -292,7 +295,9 @@ def _declares_thread_unsafe_job() -> bool:
 
 
 def _start_thread(name: str, work: Callable[..., None], *arguments: object) -> threading.Thread:
-    thread = threading.Thread(target=exit_on_error, args=(work, *arguments), name=name, daemon=True)
+    thread = threading.Thread(
+        target=exit_on_error, args=(work, *arguments), name=name, daemon=True, context=Context()
+    )
     thread.start()
     return thread
 

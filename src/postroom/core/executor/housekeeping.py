@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -107,7 +108,11 @@ class Housekeeping:
         if self._is_paused() or (name in self._threads and self._threads[name].is_alive()):
             return
         thread = threading.Thread(
-            target=self._try, args=(name, partial(self._run, work)), name=f"postroom-{name}", daemon=True
+            target=self._try,
+            args=(name, partial(self._run, work)),
+            name=f"postroom-{name}",
+            daemon=True,
+            context=Context(),
         )
         self._threads[name] = thread
         try:

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -38,7 +39,7 @@ class Lifespans:
                 continue
             timer = threading.Timer(lifespan.timeout, self._timed_out, (lifespan,))
             if self._on_timeout is not None:
-                timer.start()
+                Context().run(timer.start)
             try:
                 with around_start():
                     self._start(lifespan)

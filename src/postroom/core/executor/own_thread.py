@@ -7,7 +7,7 @@ import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
 
@@ -27,7 +27,9 @@ class OwnThread:
         self._work: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         if name is not None:
             run = copy_context().run
-            threading.Thread(target=run, args=(exit_on_error, self.run), name=name, daemon=True).start()
+            threading.Thread(
+                target=run, args=(exit_on_error, self.run), name=name, daemon=True, context=Context()
+            ).start()
 
     def run(self) -> None:
         while (work := self._next()) is not None:

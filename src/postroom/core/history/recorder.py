@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import Context
 from functools import partial
 from typing import Final
 
@@ -83,7 +84,7 @@ class HistoryRecorder:
         self._warn_at = 0.0
         self._wake = threading.Event()
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="postroom-history", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="postroom-history", daemon=True, context=Context())
         if has_thread:
             self._thread.start()
 

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 
 from postroom.base.policy.retry_rule import EMPTY_RULE, RetryRule
 from postroom.base.policy.timeouts import is_caused_by_timeout
+from postroom.base.system.contexts import uninherited
 from postroom.base.wire.event import Event
 from postroom.base.wire.headers import name_of
 from postroom.base.wire.message import Message, new_id
@@ -119,7 +120,7 @@ class Attempt(Struct, eq=False):
         return self.output is not None and not self.output.is_flushed
 
 
-running: ContextVar[Attempt | None] = ContextVar("postroom_attempt", default=None)
+running: ContextVar[Attempt | None] = uninherited("postroom_attempt", default=None)
 
 queues_by_code: WeakKeyDictionary[CodeType, str] = WeakKeyDictionary()
 """The queue of each job's function, by which ``current_event`` recognises a direct call."""

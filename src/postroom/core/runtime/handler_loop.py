@@ -62,7 +62,7 @@ class HandlerLoop:
         return self._loop
 
     def _start(self) -> None:
-        self._thread = threading.Thread(target=self._run, name="postroom-async", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="postroom-async", daemon=True, context=Context())
         self._thread.start()
 
     def _run(self) -> None:

@@ -2,11 +2,12 @@
 
 import os
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import ExitStack
 from typing import Final
 
 from postroom.base.system.idle_threads import ShrinkingThreadPool
+from postroom.base.system.isolated_threads import IsolatedThreadPool
 
 from .attempt import running
 from .extension import Extension
@@ -16,7 +17,7 @@ MAX_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 """The threads of one queue. It is the default of asyncio."""
 
 
-class LoopThreads(ThreadPoolExecutor):
+class LoopThreads(IsolatedThreadPool):
     """Runs each call inside the extensions' ``around_thread``, so that it leaves no state behind on its thread.
 
     Each queue has threads of its own, so that a job with many calls cannot starve the others that share its loop."""

@@ -22,6 +22,7 @@ from typing import Final, Self
 from postroom.base.databases.drivers import DriverConnection
 from postroom.base.formatting import format_names
 from postroom.base.system import threads
+from postroom.base.system.contexts import uninherited
 from postroom.base.wire.event import Event
 from postroom.core.runtime.attempt import running
 
@@ -32,7 +33,7 @@ REPEAT_INTERVAL: Final = 1.0
 MAX_DELAY: Final = 1.0
 """Seconds for which a handler is held back while its statement is being cancelled."""
 
-scope: Final[ContextVar[StatementScope | None]] = ContextVar("postroom_statements", default=None)
+scope: Final[ContextVar[StatementScope | None]] = uninherited("postroom_statements", default=None)
 
 
 class _ThisThread(threading.local):

@@ -9,6 +9,7 @@ from typing import Any
 from postroom.base.exception_groups import members_of
 from postroom.base.masking import job_secrets
 from postroom.base.signals import EventCancelled
+from postroom.base.system.contexts import uninherited
 from postroom.base.wire.event import Progress, listen_to_progress
 from postroom.errors import DeclarationError, StepFailed
 from postroom.extend import Attempt, current_attempt
@@ -21,7 +22,7 @@ from .lookahead import lookaheads
 from .run import AsyncRun, Run
 from .step_context import call_in_thread
 
-_execution: ContextVar[Execution | None] = ContextVar("postroom_flow", default=None)
+_execution: ContextVar[Execution | None] = uninherited("postroom_flow", default=None)
 
 
 def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payload: Any) -> Any:

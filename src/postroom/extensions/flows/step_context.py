@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system import safe_points
+from postroom.base.system.contexts import uninherited
 from postroom.base.system.interruption import make_interruption_class, raise_if_missed, raise_in_thread
 from postroom.base.system.libraries import imported
 from postroom.base.system.threads import call_into_future, call_with_timeout, new_lock
@@ -42,7 +43,7 @@ _CANCELLED: Final = (
     "run.options(timeout=…) and catch StepFailed"
 )
 
-_key: ContextVar[Callable[[], str] | None] = ContextVar("postroom_idempotency_key", default=None)
+_key: ContextVar[Callable[[], str] | None] = uninherited("postroom_idempotency_key", default=None)
 
 RESERVE_TIMEOUT: Final = 1.0
 """Seconds for which ``idempotency_key`` waits for its write, which the step's own transaction may be blocking."""

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
+from postroom.base.system.contexts import uninherited
 from postroom.base.system.threads import ServiceThread, new_lock, sleep
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
@@ -62,7 +63,7 @@ class Destination(Struct, frozen=True):
     """The steps before a restart in a flow's function. ``number`` then counts the chunks before it."""
 
 
-destination_in_flow: ContextVar[Callable[[bool], Destination | None] | None] = ContextVar(
+destination_in_flow: ContextVar[Callable[[bool], Destination | None] | None] = uninherited(
     "postroom_output", default=None
 )
 """The function that a running flow sets to choose the next chunk's destination. Its argument says whether the chunk

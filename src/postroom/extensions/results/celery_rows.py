@@ -6,10 +6,10 @@ All rows have the queue name ``celery-results``, which is no real queue. The col
 import hashlib
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.system.isolated_threads import IsolatedThreadPool
 from postroom.base.system.threads import is_on_a_loop
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import broker, running
@@ -127,5 +127,5 @@ def _run_in_application_database(statement: str, values: Sequence[object], chang
     run = partial(results(CELERY_RESULTS).table, statement, values, changes)
     if not is_on_a_loop():
         return run()
-    with ThreadPoolExecutor(1) as thread:
+    with IsolatedThreadPool(1) as thread:
         return thread.submit(run).result()

@@ -3,6 +3,7 @@
 import math
 import threading
 import time
+from contextvars import Context
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
@@ -148,7 +149,7 @@ class ConnectionPool:
         timer.name = "postroom-email-idle"
         timer.daemon = True
         try:
-            timer.start()
+            Context().run(timer.start)  # Its thread must not inherit the context of this job.
         except RuntimeError:  # The system refuses a thread. The mail was sent, so this must not fail it.
             return
         self._idle_timer = timer
