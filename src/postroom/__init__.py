@@ -9,6 +9,7 @@ from postroom.base.schedules.schedule_times import Tick, cron
 from postroom.base.settings import DJANGO
 from postroom.base.signals import Bury, Drop, NeedsNewerCode, Retry, ShuttingDown, TimeLimitReached
 from postroom.base.signals import EventCancelled as JobCancelled
+from postroom.base.system.import_hooks import after_import as _after_import
 from postroom.base.version import VERSION as _VERSION
 from postroom.base.wire.encryption import read_keys_from as _read_keys_from
 from postroom.base.wire.event import Event, Progress
@@ -150,6 +151,7 @@ _APPS = Builtin("apps", "postroom.processors.erasing:AppTables", module="postroo
 start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO, _APPS), (), [_load_celery])))
 _read_keys_from(lambda: current().configuration.encryption_keys())
 _Route.limit_sender = _LimitPublisher()
+_after_import("sentry_sdk", lambda sdk: import_module("postroom.extensions.sentry_filter").install(sdk))
 
 
 def __getattr__(name: str) -> object:
