@@ -1,6 +1,7 @@
 """In Sentry, a job has its own name and the trace of its publisher. It has spans if the application asks for them."""
 
 import asyncio
+import json
 from contextlib import contextmanager
 
 import pytest
@@ -20,6 +21,7 @@ class Recorder(Transport):
     def __init__(self):
         super().__init__()
         self.errors = []
+        self.reports = []
         self._spans = []
 
     def start(self, *integrations):
@@ -36,6 +38,7 @@ class Recorder(Transport):
         for item in envelope.items:
             content = item.payload.json
             if item.type == "event":
+                self.reports.append(content)
                 self.errors.append((content["transaction"], content["contexts"]["trace"]["trace_id"]))
             elif item.type == "span":
                 for span in content["items"]:
@@ -74,6 +77,41 @@ def test_an_error_has_the_name_of_its_job_and_the_trace_of_its_request(postroom,
     expected = [("send_bill", first.trace_id), ("check_out", second.trace_id), ("send_bill", second.trace_id)]
     assert sorted(sentry.errors) == sorted(expected)
     assert sentry.spans("queue.publish") == sentry.spans("queue.process") == []
+
+
+@pytest.mark.parametrize("integrations", [(), (PostroomIntegration(),)])
+def test_a_query_does_not_rename_the_reports_of_its_job(postroom, sentry, integrations):
+    sentry.start(*integrations)
+
+    def query():
+        with sentry_sdk.start_span(name="SELECT 1"):  # as the SDK's integrations for databases do
+            pass
+
+    @job(max_attempts=1)
+    def send_bill() -> None:
+        query()
+        sentry_sdk.capture_message("no address")
+        query()
+        raise ValueError
+
+    send_bill.enqueue()
+    postroom.drain(raises=False)
+    assert [name for name, _ in sentry.errors] == ["send_bill", "send_bill"]
+
+
+def test_a_job_and_the_libraries_that_it_calls_keep_their_variables(postroom, sentry):
+    sentry.start()
+
+    @job(max_attempts=1)
+    def parse(text: str) -> None:
+        json.loads(text)
+
+    parse.enqueue("no JSON")
+    postroom.drain(raises=False)
+    (report,) = sentry.reports
+    frames = report["exception"]["values"][-1]["stacktrace"]["frames"]
+    with_payload = [frame["function"] for frame in frames if "no JSON" in str(frame.get("vars"))]
+    assert with_payload == ["parse", "loads", "decode", "raw_decode"]
 
 
 def count(number: int) -> None:
