@@ -25,6 +25,11 @@ def read_password(secrets: str, name: str) -> str:
     stripped = text.strip()
     is_one_password = "\n" not in stripped and stripped != "[secrets]" and not _OTHER_FORMAT.match(stripped)
     password = stripped if is_one_password else _read_option(secrets, text, name)
+    if not password:
+        raise SettingsError(
+            f"the password in the secrets file {secrets} is empty: write it there, or remove the setting secrets if "
+            "the broker needs no password"
+        )
     if _QUOTES_OR_COMMENT.search(password):
         raise SettingsError(
             f"the password in the secrets file {secrets} has quotes around it or a comment after it: remove them. If "
