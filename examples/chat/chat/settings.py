@@ -94,7 +94,6 @@ sentry_sdk.init(
     integrations=[DjangoIntegration(), LoggingIntegration(event_level=logging.ERROR)],
     auto_enabling_integrations=False,  # which imports every library that it knows and finds
     in_app_exclude=["postroom"],  # it is not in site-packages here
-    data_collection={"user_info": True},
 )
 
 # All queues are shown at /queues/ to staff, who may also see arguments, enqueue jobs and repair what has failed.

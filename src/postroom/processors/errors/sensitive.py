@@ -3,6 +3,7 @@
 The marks of ``@sensitive_variables`` and ``@sensitive_post_parameters`` are on the live frames, which only an event
 processor of Sentry's SDK sees. It records them in the event, where ``report.py`` reads them."""
 
+import re
 import sys
 import traceback
 from collections import defaultdict
@@ -13,7 +14,7 @@ from typing import Any
 from django.conf import settings
 from django.http import HttpRequest
 from django.utils.datastructures import MultiValueDict
-from django.views.debug import SafeExceptionReporterFilter
+from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
 
 from .secrets import REMOVED
 from .sentry_event import Json, as_dict, exceptions_of, frames_of, texts_in
@@ -26,6 +27,11 @@ ALL = "__ALL__"
 MIN_SETTING_LENGTH = 16
 REPORTING_PACKAGES = ("logging", "sentry_sdk", "postroom")
 """The packages whose frames are between the application and the processor. Their variables hold the report."""
+
+_SECRET_NAME = re.compile(
+    r"(?:pass(?:word|wd|phrase)?|secret|token|(?:api|access|private|secret)_?key)$", re.IGNORECASE
+)
+"""Matches the names of settings whose values are secrets even if they are short, or consist of words."""
 
 
 class _Filter(SafeExceptionReporterFilter):
@@ -120,14 +126,33 @@ def without_parameters(form: Any, parameters: Any) -> Any:
 
 
 def secret_settings() -> list[str]:
-    """Returns the values of the settings that Django hides, such as SECRET_KEY, if they look like keys."""
+    """Returns the secrets among the texts that Django hides in its settings, at any depth. Django also hides harmless
+    ones, such as AUTH_USER_MODEL, so a text counts only if its own name is a secret's, or if it looks like a key."""
     if not settings.configured:
         return []
-    values = [getattr(settings, name) for name in dir(settings) if _is_hidden(name)]
+    project_filter = get_default_exception_reporter_filter()
+    hidden_names = getattr(project_filter, "hidden_settings", _Filter.hidden_settings)
+    # Reading through ``settings`` would warn about deprecated ones, and cache STATIC_URL with this thread's prefix.
+    source = settings._wrapped
+    values = {name: getattr(source, name) for name in dir(source) if name.isupper()}
     return [
-        value for value in values if type(value) is str and len(value) >= MIN_SETTING_LENGTH and looks_random(value)
+        text
+        for name, text in _hidden_texts("", values, hidden_names, is_hidden=False)
+        if _SECRET_NAME.search(name) or (len(text) >= MIN_SETTING_LENGTH and looks_random(text))
     ]
 
 
-def _is_hidden(setting: str) -> bool:
-    return setting.isupper() and _Filter.hidden_settings.search(setting) is not None
+def _hidden_texts(
+    name: str, value: Any, hidden_names: re.Pattern[str], *, is_hidden: bool
+) -> Iterator[tuple[str, str]]:
+    """Yields the texts that Django hides in a value, each with its name. The items of a list have no name."""
+    is_hidden = is_hidden or hidden_names.search(name) is not None
+    kind = type(value)  # isinstance would evaluate a lazy object.
+    if issubclass(kind, dict):
+        for key, item in value.items():
+            yield from _hidden_texts(str(key), item, hidden_names, is_hidden=is_hidden)
+    elif issubclass(kind, list | tuple):
+        for item in value:
+            yield from _hidden_texts("", item, hidden_names, is_hidden=is_hidden)
+    elif issubclass(kind, str) and is_hidden:
+        yield name, value

@@ -176,6 +176,21 @@ def test_a_secret_setting_is_removed(settings: Any) -> None:
     assert report.message == "https://maps.example/v1 refuses [removed]"
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "secret"),
+    [
+        ("MAILERS", {"default": {"BACKEND": "shop.Mailer", "OPTIONS": {"password": "teapots"}}}, "teapots"),
+        ("SECRET_KEY_FALLBACKS", [SIGNATURE], SIGNATURE),
+        ("SHOPS", ({"name": "bakery", "keys": {"maps": SIGNATURE}},), SIGNATURE),
+        ("FTP_PASSWORD", "teapots", "teapots"),
+    ],
+)
+def test_a_nested_or_short_secret_setting_is_removed(settings: Any, name: str, value: Any, secret: str) -> None:
+    setattr(settings, name, value)
+    harmless = f"shop.Mailer of the bakery refuses {settings.AUTH_USER_MODEL} with"
+    assert report_of({"message": f"{harmless} {secret}"}).message == f"{harmless} [removed]"
+
+
 def charge(digits: str) -> None:
     raise ValueError(f"{digits} was declined")
 
