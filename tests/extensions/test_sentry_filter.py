@@ -205,3 +205,31 @@ sentry_sdk.flush()
 
 def test_the_sdk_is_not_imported_for_an_application_that_does_not_use_it(sent):
     assert sent(JOB + 'import sys; receipt.enqueue(""); print(int("sentry_sdk" in sys.modules))') == [0]
+
+
+def test_asyncpg_records_the_parameters_only_of_the_applications_statements(sent, postgres_server):
+    program = """
+import asyncio, asyncpg
+from sentry_sdk.integrations.asyncpg import AsyncPGIntegration
+
+async def main():
+    connection = await asyncpg.connect(os.environ["DATABASE"])  # It has no tables.
+    await connection.execute("SELECT $1::text", os.environ["OWN_MARKER"])
+    async with connection.transaction():
+        await receipt.with_options(connection=connection).aenqueue(os.environ["MARKER"])
+
+start(AsyncPGIntegration())
+async def report():
+    try:
+        await main()
+    except Exception:
+        sentry_sdk.capture_exception()
+
+asyncio.run(report())
+sentry_sdk.flush()
+"""
+    items = sent(SENTRY + JOB + program, DATABASE=postgres_server.address("postgres"))
+    (report,) = reports_among(items)
+    assert "INSERT INTO postroom_outbox" in str(report["breadcrumbs"])
+    assert OWN_MARKER in str(report["breadcrumbs"])
+    assert MARKER not in str(items)
