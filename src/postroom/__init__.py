@@ -33,13 +33,13 @@ from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.extensions import Builtin, Extensions
 from postroom.core.runtime.registry import Registry
 from postroom.core.runtime.runtime import Runtime, configure, current, start
-from postroom.core.runtime.tenant import set_tenant
 from postroom.errors import DeclarationError, StepFailed
 from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
 lazy from postroom.core.queues.dead_letter import DeadLetter, on_buried
 lazy from postroom.core.queues.lifespan import lifespan
 lazy from postroom.core.queues.middleware import around_consume, around_publish
+lazy from postroom.core.runtime.set_tenant import set_tenant
 lazy from postroom.extensions.event_status import JobStatus, aevent_status, event_status
 lazy from postroom.extensions.flow import flow
 lazy from postroom.extensions.flows.run import AsyncRun, Run

@@ -15,7 +15,7 @@ To reach the process's state
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
     history, and whose ``LastWrite`` is stored after it. ``await_on_loop`` lets a synchronous handler await something.
     ``current_tenant`` returns the caller's tenant, in async code within ``in_callers_context`` or a function
-    ``with_callers_context``.
+    ``with_callers_context``. ``state_tenant`` changes it, and ``may_be_vague`` says whether jobs can have more.
 To declare a queue
     ``OPTIONS`` defines each option with its ``Scope``, and ``option_names`` lists those of an ``Api``. Their typed
     signatures are ``QueueOptions`` and ``HandlerDecorator``. ``resolve_queue`` finds or declares a handler's queue.
@@ -34,7 +34,7 @@ To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
     ``plain_message_of``, ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``,
     ``delay_in_broker``, ``send_messages`` and ``asend_messages`` do parts of that. ``typed_payload_checks`` see the
-    JSON that somebody has typed.
+    JSON that somebody has typed. ``tenants_message_of`` is for a payload that depends on the tenant.
     ``refuse_async`` guards a blocking function. ``joins_at_call`` and
     ``in_callers_transaction`` tie an async one to its caller's transaction, and ``uncommitted`` says whether that
     transaction still holds an event.
@@ -45,6 +45,8 @@ To use the broker
     ``read_closure`` finds the pause or hold for which an event waits.
     ``check_broker_url`` validates a URL without loading its broker. ``unserved_queues`` finds events that wait for no
     worker, and ``forward_events`` moves them.
+    ``cancel`` carries out a ``CancelRequest``. ``former_id_in_broker`` and ``may_belong_to`` find a tenant's job that
+    release 0.11 has stored.
 To connect an ORM
     Implement ``ApplicationDatabase``, with its ``InboxStore``, ``AsyncBridge`` and ``UncommittedPublish``. A
     ``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that
@@ -91,7 +93,7 @@ lazy from postroom.core.outbox.connection import join_transaction
 lazy from postroom.core.outbox.database import OutboxDatabase
 lazy from postroom.core.outbox.rows import Transaction
 lazy from postroom.core.publish.caller_transaction import in_callers_transaction, joins_at_call
-lazy from postroom.core.publish.cancel import acancel_event, cancel_event
+lazy from postroom.core.publish.cancel import acancel_event, cancel, cancel_event
 lazy from postroom.core.publish.messages import (
     PublishOptions,
     content_of_stored,
@@ -101,6 +103,7 @@ lazy from postroom.core.publish.messages import (
     nearest_priority,
     new_message,
     plain_message_of,
+    tenants_message_of,
     typed_payload_checks,
 )
 lazy from postroom.core.publish.publish import (
@@ -129,6 +132,7 @@ lazy from postroom.core.queues.discovery import import_job_module, job_modules
 lazy from postroom.core.queues.handler_classes import BatchWorker, Worker
 lazy from postroom.core.queues.merging import USE_A_GROUP, inherit_options, merge_jobs
 lazy from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
+lazy from postroom.core.queues.old_data import former_id_in_broker, may_belong_to
 lazy from postroom.core.queues.option_table import OPTIONS, Api, Scope, option_names
 lazy from postroom.core.queues.project import is_own_package
 lazy from postroom.core.queues.queue import LimitOptions, Queue, QueueLike, QueueOptions, Route
@@ -179,4 +183,10 @@ lazy from postroom.core.runtime.runtime import (
     settings_without_broker,
 )
 lazy from postroom.core.runtime.statements import StatementScope, StatementWatch
-lazy from postroom.core.runtime.tenant import current_tenant, in_callers_context, set_tenant, with_callers_context
+lazy from postroom.core.runtime.tenant import (
+    current_tenant,
+    in_callers_context,
+    may_be_vague,
+    state_tenant,
+    with_callers_context,
+)

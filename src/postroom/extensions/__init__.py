@@ -15,6 +15,7 @@ CATALOG: Final = (
     Builtin("sentry", f"{__name__}.sentry:Sentry", module="sentry_sdk"),
     Builtin("tracing", f"{__name__}.tracing:Tracing", module="opentelemetry.sdk.trace"),
     Builtin("periodic_flows", f"{__name__}.schedules.periodic_flows:PeriodicFlows"),
+    Builtin("tenant_ids", f"{__name__}.tenant_ids:TenantIds", stores_state=True),
     Builtin("once", f"{__name__}.once:Once", header=h.CANCELS),
     Builtin("results", f"{__name__}.results.outcomes:KeptResults"),
     Builtin("flows", f"{__name__}.flows.extension:Flows", header=h.STEP, stores_state=True),

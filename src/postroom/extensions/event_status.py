@@ -11,13 +11,23 @@ from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.event import Progress
-from postroom.base.wire.message import id_for_job, may_be_id
+from postroom.base.wire.message import may_be_id
 from postroom.base.wire.response import ResponseStruct
 from postroom.base.wire.retries import delayed_phase
 from postroom.base.wire.states import EventState, Outcome, Phase
-from postroom.extend import QueueLike, Route, broker, current, find_route, publish_unrelayed
+from postroom.extend import (
+    QueueLike,
+    Route,
+    broker,
+    current,
+    current_tenant,
+    find_route,
+    publish_unrelayed,
+    with_callers_context,
+)
 
 from .locate import EventFacts, find_closure, in_outbox, locate
+from .tenant_ids import find_id, refuse_without_tenant
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 """The values of ``EventState`` as plain text, which is their public type. An event in hand is ready or running."""
@@ -97,12 +107,14 @@ def event_status(queue: QueueLike, event_id: str) -> JobStatus:
     Raises:
         UnknownQueue: No queue has this name.
         BrokerError: The broker is unavailable.
-        PostroomError: The call would block a running event loop.
+        PostroomError: The id belongs to a tenant whom the caller has not named, or the call would block a running
+            event loop.
     """
     refuse_on_a_loop("event_status", "aevent_status")
     return _read_status(find_route(queue), event_id)
 
 
+@with_callers_context
 async def aevent_status(queue: QueueLike, event_id: str) -> JobStatus:
     """Returns the status like ``event_status``, from async code."""
     return await current().workers.call_in_thread(partial(_read_status, find_route(queue), event_id))
@@ -110,11 +122,14 @@ async def aevent_status(queue: QueueLike, event_id: str) -> JobStatus:
 
 def _read_status(route: Route[Any], event_id: str) -> JobStatus:
     queue = route.name
-    event_id = id_for_job(route.job, event_id)
     if not may_be_id(queue, event_id):
         return JobStatus("unknown")
     publish_unrelayed()
+    tenant = current_tenant()
+    event_id = find_id(broker(), route, event_id, tenant)
     facts = locate(broker(), queue, event_id)
+    if not facts.is_found:
+        refuse_without_tenant(broker(), queue, event_id, tenant)
     if facts.outcome is Outcome.CANCELLED:
         # A replacement with the same id may be in an outbox, or may have reached the broker since it was asked.
         facts = in_outbox(queue, event_id) or locate(broker(), queue, event_id)

@@ -57,6 +57,11 @@ class EventFacts(Struct):
     stored: StoredOutcome | None = None
     is_guess: bool = False
 
+    @property
+    def is_found(self) -> bool:
+        """Whether one of the stores has the event."""
+        return not self.is_guess and (self.outcome is not None or self.state is not EventState.UNKNOWN)
+
 
 def locate(broker: Broker, queue: str, event_id: str) -> EventFacts:
     """Returns where an event is, or how it has ended. Raises BrokerError."""

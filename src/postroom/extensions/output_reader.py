@@ -3,6 +3,8 @@
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from functools import partial
 from threading import Lock
 from typing import Any, Final, Literal
 
@@ -12,7 +14,7 @@ from msgspec import Struct
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, PostroomError
-from postroom.extend import Route, current
+from postroom.extend import Route, current, in_callers_context
 from postroom.extensions.result_wait import ResultWait
 from postroom.extensions.results.output_rows import PAGE_SIZE, Batch, Entry, OutputRows, Restart
 from postroom.extensions.results.results import results
@@ -57,7 +59,8 @@ class Output:
 
     def __init__(self, route: Route[Any], function: Callable[..., Any], event_id: str, after: str | None) -> None:
         self._queue = route.name
-        self._wait = ResultWait(route, function, event_id, float("inf"), _lookups)
+        self._new_wait = partial(ResultWait, route, function, event_id, float("inf"), _lookups)
+        self._wait = self._new_wait()  # It refuses wrong arguments at once.
         position = _POSITION.fullmatch(after or "0-0-0") if isinstance(after, str | None) else None
         if position is None:
             raise PostroomError(f"after={after!r:.80} is not a position in an output: pass the position of a chunk")
@@ -65,7 +68,7 @@ class Output:
 
     def __iter__(self) -> Iterator[Chunk]:
         refuse_on_a_loop("a for loop over output", "its chunks with async for")
-        reading = self._begin()
+        reading = self._begin(self._wait)
         while not reading.is_over:
             if reading.needs_check:
                 reading.check()
@@ -81,7 +84,8 @@ class Output:
     async def __aiter__(self) -> AsyncIterator[Chunk]:
         import asyncio
 
-        reading = await asyncio.to_thread(self._begin)
+        # Only now can the tenant of an async view be known.
+        reading = await in_callers_context(partial(asyncio.to_thread, lambda: self._begin(self._new_wait())))
         while not reading.is_over:
             if reading.needs_check:
                 await current().workers.call_in_thread(reading.check)
@@ -95,9 +99,11 @@ class Output:
             await asyncio.sleep(reading.pause())
         reading.raise_failure()
 
-    def _begin(self) -> _OutputCursor:
-        rows = OutputRows(results(self._queue).table, self._queue, self._wait.event_id)
-        return _OutputCursor(rows, self._wait, *self._position)
+    def _begin(self, wait: ResultWait) -> _OutputCursor:
+        with suppress(BrokerError):  # The cursor waits for the end of an outage.
+            wait.check_id()
+        rows = OutputRows(results(self._queue).table, self._queue, wait.event_id)
+        return _OutputCursor(rows, wait, *self._position)
 
 
 class _OutputCursor:

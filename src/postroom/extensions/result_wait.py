@@ -9,6 +9,7 @@ reported. An expired result stays readable until a cleanup. With ``once=True``, 
 right after the commit of the last attempt.
 """
 
+import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -17,13 +18,23 @@ from typing import Any, Final
 
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
-from postroom.base.wire.message import id_for_job, job_in_id, may_be_id, time_in_id
+from postroom.base.wire.message import job_in_id, may_be_id, time_in_id
 from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import recognize
 from postroom.base.wire.states import EventState, Outcome
+from postroom.base.wire.tenants import is_chosen, whole_id
 from postroom.base.wire.values import result_type
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
-from postroom.extend import Route, broker, current, find_assignment, owning_queue, running, uncommitted
+from postroom.extend import (
+    Route,
+    broker,
+    current,
+    current_tenant,
+    find_assignment,
+    owning_queue,
+    running,
+    uncommitted,
+)
 
 from .flows.signals import has_flow
 from .locate import EventFacts, find_closure, in_history, locate
@@ -31,11 +42,14 @@ from .results import outcomes
 from .results.result_notes import read_note
 from .results.results import results
 from .results.stored_outcome import StoredOutcome
+from .tenant_ids import find_id, refuse_unless_found
 
 POLL_SHARE: Final = 0.2
 """A caller sleeps for this share of the time that it has waited, within the following bounds in seconds."""
 MIN_POLL_INTERVAL: Final = 0.02
 MAX_POLL_INTERVAL: Final = 1.0
+ID_CHECK_INTERVAL: Final = 10.0
+"""Seconds after which a chosen id is looked up under tenants again, because RabbitMQ does not show every event."""
 
 _REASONS_BY_STATE: Final = {
     "ready": "it waits for a worker; check that one runs",
@@ -69,7 +83,9 @@ class ResultWait:
         self._lookups = lookups or nullcontext()
         self._job = route.job
         self._given_id = event_id
-        event_id = id_for_job(route.job, event_id)
+        self._route = route
+        self._tenant = current_tenant()
+        event_id = whole_id(event_id, self._tenant, route.job)
         self._queue = route.name
         self._function = function
         self.event_id = event_id
@@ -90,7 +106,18 @@ class ResultWait:
             )
         self._began = time.monotonic()
         self._history_read = self._began
+        self._id_checked = -math.inf
         self._have_jobs_run = False
+
+    def check_id(self) -> None:
+        """Finds out under which id the event is stored. Raises PostroomError if the id belongs to a tenant whom the
+        caller has not named, and BrokerError."""
+        self._id_checked = time.monotonic()
+        if not is_chosen(self.event_id):
+            return
+        with self._lookups:
+            self.event_id = find_id(broker(), self._route, self._given_id, self._tenant)
+            refuse_unless_found(broker(), self._queue, self.event_id, self._tenant)
 
     def wait(self) -> Any:
         while (row := self._poll()) is None:
@@ -145,6 +172,8 @@ class ResultWait:
     def _find_result(self, *, is_last: bool) -> StoredOutcome | None:
         """Returns the row of an event that is done. Raises JobFailed if it has ended otherwise. If it has not ended,
         this returns None, or with ``is_last`` raises ResultTimeout."""
+        if is_last or time.monotonic() - self._id_checked >= ID_CHECK_INTERVAL:
+            self.check_id()
         stored = outcomes.stored_outcome(broker(), self._queue, self.event_id)
         if stored is not None and stored.outcome is Outcome.SUCCEEDED and not self._looks_for_later_job():
             return stored

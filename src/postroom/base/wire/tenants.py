@@ -22,6 +22,7 @@ _NO_NAME: Final = "-"
 """The value of the header ``tenant`` that stands for no tenant."""
 _MAX_PART_LENGTH: Final = 40
 """The characters of a name or a schema in an id. A longer one ends in its hash."""
+_WHOLE_ID: Final = re.compile(rf"(?P<chosen>.*){MARK}(?P<label>[\w.~%+/-]+)(?P<job>(?:@[^@]+)?)")
 _STEP_ID: Final = re.compile(r"step-[0-9A-Z]{26}-\d+")
 
 
@@ -57,16 +58,12 @@ class Tenant(Struct, frozen=True):
         """What tells this tenant's unique keys from those of others."""
         return "".join(f"@{part}" for part in (self.name, self.schema) if part)
 
-    @property
-    def headers(self) -> Headers:
-        """The headers of this tenant's jobs."""
-        values = {h.TENANT: self.name, h.TENANT_SCHEMA: self.schema}
-        return {header: value for header, value in values.items() if value}
-
     def is_vaguer_than(self, label: str) -> bool:
-        """Returns whether the label names all that this tenant does, and more. Every label is more exact than no
-        tenant, and a schema with a name is more exact than the schema alone."""
-        return set(map(_escaped, self._parts)) < set(label.split("/"))
+        """Returns whether the label says more than this tenant does. Every label says more than no tenant, and a
+        name within a schema says more than that schema."""
+        if not label or self.name:
+            return False
+        return not self.schema or label.endswith(f"/{_escaped(self.schema)}")
 
 
 NO_TENANT: Final = Tenant()
@@ -80,6 +77,11 @@ def tenant_of(headers: Mapping[str, Header]) -> Tenant:
     return Tenant("" if name == _NO_NAME else name, h.text(headers, h.TENANT_SCHEMA))
 
 
+def tenant_headers(headers: Mapping[str, Header]) -> Headers:
+    """Returns those of the headers that ``tenant_of`` reads."""
+    return {name: headers[name] for name in (h.TENANT, h.TENANT_SCHEMA) if name in headers}
+
+
 def is_chosen(event_id: str) -> bool:
     """Returns False for the random ids that Postroom draws, which two tenants never have in common."""
     return time_in_id(event_id) is None and _STEP_ID.fullmatch(event_id) is None
@@ -90,21 +92,31 @@ def whole_id(event_id: str, tenant: Tenant, job: str = "") -> str:
     already stays as it is."""
     if not tenant or not isinstance(event_id, str) or not is_chosen(event_id):
         return id_for_job(job, event_id)
-    mark = MARK + tenant.label
-    return id_for_job(job, _without_job(event_id, job).removesuffix(mark) + mark)
+    return id_for_job(job, whole_name(_without_job(event_id, job), tenant))
 
 
-def split_id(event_id: str, job: str = "") -> tuple[str, str]:
+def whole_name(name: str, tenant: Tenant) -> str:
+    """Returns a chosen id or the name of a schedule with the tenant's mark, unless it ends in that already."""
+    _, label = split_id(name)
+    is_whole = name.endswith(MARK + label) and (label == tenant.label or tenant.is_vaguer_than(label))
+    if is_whole or not tenant:
+        return name
+    return name + MARK + tenant.label
+
+
+def split_id(event_id: str) -> tuple[str, str]:
     """Returns an id without its tenant, and that tenant's label, which is empty if it has none."""
-    chosen, mark, label = _without_job(event_id, job).rpartition(MARK)
-    if not mark or "@" in label:
+    match = _WHOLE_ID.fullmatch(event_id) if MARK in event_id else None
+    if match is None:
         return event_id, ""
-    return id_for_job(job, chosen), label
+    return match["chosen"] + match["job"], match["label"]
 
 
-def tenants_prefix(event_id: str, job: str = "") -> str:
-    """Returns how the whole ids begin that all tenants have for this id."""
-    return _without_job(event_id, job) + MARK
+def tenants_range(event_id: str, job: str = "") -> tuple[str, str]:
+    """Returns two texts between which the whole ids of all tenants for this id sort. They end in letters, because
+    a collation may ignore other characters."""
+    chosen = _without_job(split_id(event_id)[0], job)
+    return f"{chosen}@tenant", f"{chosen}@tenanu"
 
 
 def _without_job(event_id: str, job: str) -> str:

@@ -150,6 +150,22 @@ class Inspection(DeadLetters):
         If ``shows_events`` is false, the broker cannot look up ids, and describes the whole queue instead.
         Raises BrokerError."""
 
+    def ids_between(self, queue: str, first: str, end: str, limit: int) -> list[str]:
+        """Returns up to ``limit`` ids of events and dead letters that sort between two texts. This default reads
+        the queue, or only its delayed events without ``shows_events``. Raises BrokerError."""
+        ids: list[str] = []
+
+        def note(event: InspectedEvent) -> bool:
+            if first < event.message.id < end:
+                ids.append(event.message.id)
+            return len(ids) >= limit
+
+        states = (EventState.READY, EventState.DEAD) if self.shows_events else ()
+        with suppress(MissingQueue):
+            for state in (EventState.DELAYED, *states):
+                self.browse(queue, state, note)
+        return ids[:limit]
+
     def queues_with(self, event_id: str) -> list[str] | None:
         """Returns the queues that have an event or a dead letter with this id, or None if the broker has no index of
         ids. Raises BrokerError."""

@@ -277,15 +277,17 @@ SELECT e.*, (
 FROM {with_id("events", "$2")} e WHERE split_part(e.lane, '#', 1) = $1 OFFSET 0
 """  # noqa: S608
 # With ``=`` and no order, the planner may prefer the other index that begins with the lane.
-_DELAYED_WITH: Final = f"""
+_DELAYED_BETWEEN: Final = f"""
 SELECT d.* FROM (
     SELECT $1::text AS lane
     UNION ALL
     SELECT $1::text || '#' || suffix FROM {_SUFFIXES}
     WHERE (SELECT true FROM postroom.delayed WHERE lane > $1 || '#' AND lane < $1 || '$' ORDER BY lane LIMIT 1)
 ) wanted, LATERAL (
-    SELECT * FROM postroom.delayed WHERE lane = wanted.lane AND id >= {{id}} AND id <= {{id}} ORDER BY id OFFSET 0) d
+    SELECT * FROM postroom.delayed WHERE lane = wanted.lane AND id >= {{first}} AND id <= {{last}}
+    ORDER BY id OFFSET 0) d
 """  # noqa: S608
+_DELAYED_WITH: Final = _DELAYED_BETWEEN.replace("{first}", "{id}").replace("{last}", "{id}")
 _DELAYED_WITH_ID: Final = _DELAYED_WITH.replace("{id}", "$2")
 _DEAD_WITH_ID: Final = f"{with_id('dead', '$2')} d WHERE queue = $1"
 
@@ -352,6 +354,12 @@ SELECT asked.event_id FROM unnest($2::text[]) asked (event_id), LATERAL (
     UNION ALL
     SELECT FROM ({_DELAYED_WITH.replace("{id}", "asked.event_id")}) d
     LIMIT 1) found
+""",  # noqa: S608
+    ids_between=f"""
+SELECT id FROM {with_id_between("events", "$2", "$3")} e WHERE split_part(lane, '#', 1) = $1
+UNION ALL SELECT id FROM ({_DELAYED_BETWEEN.replace("{first}", "$2").replace("{last}", "$3")}) d
+UNION ALL SELECT id FROM {with_id_between("dead", "$2", "$3")} d WHERE queue = $1
+LIMIT $4
 """,  # noqa: S608
     # The index of delayed events begins with the lane, so this skips from one lane that has any to the next.
     queues_with_id=f"""

@@ -181,6 +181,10 @@ UNION ALL SELECT * FROM (
 SELECT asked.value FROM json_each(?2) asked
 WHERE EXISTS (SELECT 1 FROM events INDEXED BY events_by_id WHERE events.id = asked.value AND queue = {_QUEUE})
 """,  # noqa: S608
+    ids_between=f"""
+SELECT id FROM events INDEXED BY events_by_id WHERE id > ?2 AND id < ?3 AND queue = {_QUEUE}
+UNION ALL SELECT id FROM dead INDEXED BY dead_by_id WHERE id > ?2 AND id < ?3 AND queue = {_QUEUE} LIMIT ?4
+""",  # noqa: S608
     queues_with_id="""
 SELECT name FROM queues
 WHERE id IN (SELECT queue FROM events WHERE events.id = ?1 UNION ALL SELECT queue FROM dead WHERE dead.id = ?1)

@@ -83,6 +83,8 @@ class Statements(Struct, frozen=True, kw_only=True):
     """(queue, event id) The dead letters with this id, oldest first: number, message."""
     unfinished: str
     """(queue, list of event ids) Those of the ids that an event has. Dead letters do not count."""
+    ids_between: str
+    """(queue, first id, end id, limit) The ids in this range of events and dead letters."""
     queues_with_id: str
     """(event id) The names of the queues that have an event or a dead letter with this id."""
     last_ready: str
@@ -320,6 +322,9 @@ class TableBroker(Broker):
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         rows = self._rows(self.statements.unfinished, queue, list(event_ids))
         return UnfinishedEvents(frozenset(event_id for (event_id,) in rows))
+
+    def ids_between(self, queue: str, first: str, end: str, limit: int) -> list[str]:
+        return [event_id for (event_id,) in self._rows(self.statements.ids_between, queue, first, end, limit)]
 
     def queues_with(self, event_id: str) -> list[str]:
         return [name for (name,) in self._rows(self.statements.queues_with_id, event_id)]

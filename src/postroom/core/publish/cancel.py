@@ -15,12 +15,14 @@ from functools import partial
 from typing import Any
 
 from postroom.base.system import time_of_day
-from postroom.base.wire.message import id_for_job, may_be_id
+from postroom.base.wire.message import may_be_id
 from postroom.base.wire.states import CancelOutcome
+from postroom.base.wire.tenants import whole_id
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
+from postroom.core.runtime.tenant import current_tenant
 
 from .caller_transaction import joins_at_call
 from .cancelled_ids import remember_cancelled
@@ -44,8 +46,10 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     route = registry.find_route(queue)
     if not may_be_id(route.name, event_id):
         return False
+    tenant = current_tenant()
+    event_id = whole_id(event_id, tenant, route.job)
     request = CancelRequest(
-        route.name, id_for_job(route.job, event_id), running=running, connection=connection, job=route.job
+        route.name, event_id, running=running, connection=connection, job=route.job, tenant=tenant
     )
     remember_cancelled(request.queue, request.event_id)
     if connection is None and (database := current().database) is not None and database.can_wait():

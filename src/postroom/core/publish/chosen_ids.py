@@ -22,7 +22,7 @@ def give_id_to_tenant(queue: str, job: str, message: Message) -> None:
     """Makes the message's id whole. Raises PostroomError if it gets too long, or belongs to another tenant."""
     tenant = tenant_of(message.headers)
     if not tenant:
-        if is_chosen(message.id) and split_id(message.id, job)[1]:
+        if is_chosen(message.id) and split_id(message.id)[1]:
             raise PostroomError(
                 f"the id {message.id!r} for queue {queue!r} names a tenant, but the job has none: enqueue it for "
                 f"that tenant, or choose an id without {MARK!r}"

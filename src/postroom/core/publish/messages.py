@@ -29,6 +29,7 @@ from postroom.base.wire.message import (
 )
 from postroom.base.wire.plain_words import in_plain_words
 from postroom.base.wire.stored_keys import add_tenant_to_unique_key, labelled_key
+from postroom.base.wire.tenants import tenant_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Route
@@ -79,6 +80,25 @@ def _complete(route: Route[Any], options: PublishOptions, message: Message) -> N
     give_id_to_tenant(route.name, _job_of(route, message.headers), message)
     if take_cancelled(route.name, message.id):
         message.headers[_replacement_header(route, options)] = True
+
+
+def tenants_message_of(
+    route: Route[Any], payload_for: Callable[[Headers], Any], options: PublishOptions, refusal: PostroomError | None
+) -> Message:
+    """Returns the message for a payload that depends on the tenant, such as one with an id in it. ``payload_for``
+    gets headers that name the tenant. Middleware may still name another than the caller's. Unless it does, sending
+    the message raises ``refusal``."""
+    callers_headers = context_headers()
+
+    def complete(message: Message) -> None:
+        if tenant_of(message.headers) != tenant_of(callers_headers):
+            message.body = route.content(payload_for(message.headers)).body
+            _with_keys(route, message.body, message.headers)
+        elif refusal is not None:
+            raise refusal
+
+    message = plain_message_of(route, route.content(payload_for(callers_headers)), options)
+    return Draft(message.id, message.body, message.headers, message.published, complete)
 
 
 def plain_message_of(route: Route[Any], content: Content, options: PublishOptions) -> Message:

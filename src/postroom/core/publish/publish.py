@@ -12,7 +12,7 @@ from postroom.base.wire.message import Content, Header, Headers, Message, check_
 from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.stored_keys import add_tenant_to_unique_key
 from postroom.base.wire.stream import is_stream
-from postroom.base.wire.tenants import tenant_of
+from postroom.base.wire.tenants import MARK, tenant_headers, tenant_of
 from postroom.brokers.abilities import keeps_lines
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.queues import registry
@@ -20,7 +20,9 @@ from postroom.core.queues.queue import Queue, Route
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current, settings
-from postroom.errors import PostroomError, PublishUnknown, Unsupported
+from postroom.errors import BrokerError, PostroomError, PublishUnknown, Unsupported
+lazy from postroom.brokers.base import Broker
+lazy from postroom.core.queues.deleted_events import cancel_former_job
 
 from .caller_transaction import joins_at_call
 from .chosen_ids import Draft
@@ -380,8 +382,21 @@ def deliver(
     if len(messages) <= PUBLISH_WINDOW:
         timeout = max(timeout - waited, timeout / 10)
     broker.publish(queue, messages, delay, timeout)
+    for message in messages:
+        if h.SUPERSEDES in message.headers and MARK in message.id:
+            _replace_former_job(broker, queue, message)
     if queue in runtime.extensions.by_queue:
         runtime.extensions.of_queue(queue).on_published(messages, is_forwarded=is_forwarded)
+
+
+def _replace_former_job(broker: Broker, queue: str, replacement: Message) -> None:
+    try:
+        cancel_former_job(broker, queue, replacement)
+    except BrokerError as error:
+        raise PublishUnknown(
+            f"the job {replacement.id} is in queue {queue!r}, but the one that it replaces may be too: {error}",
+            [replacement.id],
+        ) from error
 
 
 def surrounded(
@@ -396,11 +411,12 @@ def surrounded(
         publish()
         return
     messages = list(messages)
-    tenants = [(message, tenant_of(message.headers)) for message in messages]
+    callers_headers = [(message, tenant_headers(message.headers)) for message in messages]
     with entered([partial(extension.around_publish, queue, messages) for extension in extensions]):
-        for message, tenant in tenants:
+        for message, headers in callers_headers:
+            tenant = tenant_of(headers)
             if tenant.name and not tenant_of(message.headers).name:
-                message.headers[h.TENANT] = tenant.name  # Middleware that knows no tenant does not remove one.
+                message.headers[h.TENANT] = headers[h.TENANT]  # Middleware that knows no tenant does not remove one.
             message.headers.update(fixed_headers or {})
             check_headers(queue, message.headers)
             add_tenant_to_unique_key(message.headers, former=tenant)

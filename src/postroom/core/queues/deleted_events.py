@@ -17,6 +17,8 @@ from postroom.errors import PostroomError
 if TYPE_CHECKING:
     from postroom.brokers.base import Broker
 
+from .old_data import former_id_in_broker
+
 log = logging.getLogger("postroom")
 
 CANCELLED: Final = "it was cancelled"
@@ -78,6 +80,24 @@ def cancel_now(
     is_erasure: bool = False,
 ) -> CancelOutcome:
     """Cancels an event as ``Broker.cancel`` does, and reports that. Raises BrokerError."""
+    former_id = former_id_in_broker(broker, queue, event_id)
+    if former_id is not None:
+        former_outcome = _cancel(broker, queue, former_id, running, None, is_erasure=is_erasure)
+        if former_outcome is CancelOutcome.CANCELLED:
+            return former_outcome
+    return _cancel(broker, queue, event_id, running, requested_at, is_erasure=is_erasure)
+
+
+def cancel_former_job(broker: Broker, queue: str, replacement: Message) -> None:
+    """Cancels the job that release 0.11 has stored, and that a tenant's new one replaces. Raises BrokerError."""
+    former_id = former_id_in_broker(broker, queue, replacement.id)
+    if former_id is not None:
+        _cancel(broker, queue, former_id, running=False, requested_at=None, is_erasure=False)
+
+
+def _cancel(
+    broker: Broker, queue: str, event_id: str, running: bool, requested_at: float | None, *, is_erasure: bool
+) -> CancelOutcome:
     deleted = DeletedEvents(broker, queue)
     outcome = broker.cancel(queue, event_id, running=running, on_deleted=deleted.add, requested_at=requested_at)
     if outcome in (CancelOutcome.CANCELLED, CancelOutcome.MARKED):

@@ -125,6 +125,8 @@ class _AsyncConsumeMiddleware(ConsumeMiddleware):
 
 
 class _PublishMiddleware(Extension):
+    may_name_tenant = True
+
     def __init__(self, function: AroundPublish) -> None:
         self._enter: Callable[..., AbstractContextManager[object]] = managers_of(function, "around_publish")
 

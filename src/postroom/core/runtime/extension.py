@@ -27,6 +27,7 @@ from postroom.base.databases.batches import Batches
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.states import CancelOutcome
+from postroom.base.wire.tenants import NO_TENANT, Tenant
 
 from .attempt import Attempt
 from .ending import Ending, Interest
@@ -50,7 +51,7 @@ Handler = Callable[[Attempt], Any]
 class CancelRequest(Struct, frozen=True):
     """A request to cancel an event. ``job`` is set if the caller has named one job of a shared queue. A command or
     the dashboard gives its ``broker``: such a request joins no transaction. ``erasure`` is set for ``postroom
-    erase``."""
+    erase``. ``tenant`` is the caller's, and ``event_id`` is whole."""
 
     queue: str
     event_id: str
@@ -59,6 +60,7 @@ class CancelRequest(Struct, frozen=True):
     job: str = ""
     broker: Broker | None = None
     erasure: Erasure | None = None
+    tenant: Tenant = NO_TENANT
 
 
 class PlannedSchedule(Struct):
@@ -148,6 +150,9 @@ class Extension:
 
     may_block_publish = True
     """Whether ``around_publish`` may wait for something, so that async code must call it on a thread."""
+
+    may_name_tenant = False
+    """Whether ``around_publish`` may set the header ``tenant``."""
 
     def context_headers(self) -> Headers:
         """Returns the headers that give a new event the caller's context. Unlike ``around_publish``, it always runs

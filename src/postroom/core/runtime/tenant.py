@@ -1,45 +1,43 @@
 """The tenant for which the calling code runs."""
 
+import sys
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar, Token
 from functools import partial, wraps
 from inspect import markcoroutinefunction
 from typing import Any, Final
-from uuid import UUID
 
+from postroom.base.system.contexts import uninherited
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.base.wire.tenants import Tenant, tenant_of
-from postroom.errors import PostroomError
 
 from .attempt import Attempt, running
 from .runtime import current
 
-_stated: Final[ContextVar[tuple[str | int | None, Attempt | None] | None]] = ContextVar(
+_stated: Final[ContextVar[tuple[str | int | None, Attempt | None] | None]] = uninherited(
     "postroom_tenant", default=None
 )
 """The argument of ``set_tenant``, and the attempt in which it was called. It does not apply to another attempt, such
 as that of a job which a test runs in the caller's context."""
 
 
-def set_tenant(tenant: str | int | UUID | None) -> Token[Any]:
-    """Says for which tenant the code in this thread or task runs. The jobs that it enqueues get the header
-    ``tenant``, and the ids that it chooses or looks up belong to that tenant. A job begins with its own tenant.
+def state_tenant(name: str | int | None) -> Token[Any]:
+    """Does what ``set_tenant`` does, with a valid name."""
+    return _stated.set((name, running.get()))
 
-    Call it where a request begins, or for a block of code as ``with set_tenant("acme"):``. Under django-tenants,
-    select the tenant's schema instead.
 
-    Args:
-        tenant: The tenant's name or id, or None for no tenant.
-
-    Raises:
-        PostroomError: ``tenant`` has another type.
-    """
-    if isinstance(tenant, UUID):
-        tenant = str(tenant)
-    if isinstance(tenant, bool) or not isinstance(tenant, str | int | None):
-        raise PostroomError(f"set_tenant({tenant!r:.80}): give the tenant's name or id, or None for no tenant")
-    return _stated.set((tenant, running.get()))
+def may_be_vague(tenant: Tenant) -> bool:
+    """Returns whether the application may give its jobs a tenant that says more than this one: a name, with
+    ``set_tenant`` or with middleware, or a schema of django-tenants."""
+    if tenant.name:
+        return False
+    extensions = current().extensions
+    if f"{__package__}.set_tenant" in sys.modules:
+        return True
+    if any(extension.may_name_tenant for extension in extensions.installed):
+        return True
+    return not tenant.schema and h.TENANT_SCHEMA in extensions.context_headers()
 
 
 def current_tenant() -> Tenant:

@@ -6,12 +6,12 @@ from django import template
 from django.utils.html import format_html, json_script
 from django.utils.safestring import SafeString
 
-from postroom.base.wire.message import id_for_job
+from postroom.base.wire.tenants import whole_id
 from postroom.django import scripts
 from postroom.django.event_progress import address, render_ready
 from postroom.django.live import audiences, page_options, user_of
 from postroom.errors import PostroomError
-from postroom.extend import Queue, find_route
+from postroom.extend import Queue, current_tenant, find_route
 
 register = template.Library()
 
@@ -38,7 +38,7 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     if not event_id:
         return SafeString("")
     route = find_route(queue)
-    event_id = id_for_job(route.job, event_id)
+    event_id = whole_id(event_id, current_tenant(), route.job)
     return format_html(
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',
         address(route.name, event_id, user_of(request)),

@@ -2,32 +2,40 @@
 
 import time
 from contextlib import closing
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
-from postroom.base.signals import Retry
+from postroom.base.signals import Bury, Retry
 from postroom.base.system import time_of_day
 from postroom.base.wire.codec import to_json
 from postroom.base.wire.flow_queues import QueueRole, signals_queue
-from postroom.base.wire.message import Message, check_id
+from postroom.base.wire.message import Headers, Message, check_id
 from postroom.base.wire.reply import WrongReply
 from postroom.base.wire.states import CancelOutcome
-from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
+from postroom.base.wire.tenants import tenant_of, whole_id
+from postroom.errors import BrokerError, OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extend import (
     CancelMode,
+    PublishOptions,
     QueueLike,
-    aqueue_json_publish,
+    Route,
+    asend,
     current,
+    current_tenant,
     find_assignment,
     find_queue,
+    find_route,
     joins_at_call,
-    queue_json_publish,
     refuse_async,
     relayed_sources,
     role_of,
+    send,
+    tenants_message_of,
 )
 from postroom.extensions.results.states import ENDED, FlowState, StepState
+from postroom.extensions.tenant_ids import check_tenant, former_id, needs_check, refuse_unless_found
 
 from .fingerprint import details_in
 from .functions import as_json
@@ -79,10 +87,12 @@ def notify_flow(
 
     Raises:
         UnknownQueue: The queue has no flow.
+        PostroomError: The id belongs to a tenant whom the caller has not named.
     """
     refuse_async("notify_flow", "anotify_flow", connection)
-    event = _notification(queue, flow_id, name, value, notification_id)
-    queue_json_publish(_signals_of(queue), event, outbox=outbox, using=using, connection=connection)
+    notification = _notification(queue, flow_id, name, value, notification_id)
+    options = PublishOptions(outbox=outbox, using=using, connection=connection)
+    send(_signals_of(queue), [_message_of(queue, notification, options)], options)
 
 
 @joins_at_call
@@ -97,8 +107,37 @@ async def anotify_flow(
     connection: Any = None,
 ) -> None:
     """Works like ``notify_flow``, from async code. It takes the connections of ``aenqueue``."""
-    event = _notification(queue, flow_id, name, value, notification_id)
-    await aqueue_json_publish(_signals_of(queue), event, outbox=outbox, connection=connection)
+    import asyncio
+
+    notification = _notification(queue, flow_id, name, value, notification_id)
+    options = PublishOptions(outbox=outbox, connection=connection)
+    tenant = current_tenant()
+    if needs_check(find_queue(queue).name, whole_id(flow_id, tenant), tenant):
+        message = await asyncio.to_thread(_message_of, queue, notification, options)
+    else:
+        message = _message_of(queue, notification, options)
+    await asend(_signals_of(queue), [message], options)
+
+
+def _message_of(queue: QueueLike, notification: FlowNotification, options: PublishOptions) -> Message:
+    """Returns the message for the flow of the caller's tenant. It blocks if the id ``needs_check``."""
+    route = _signals_of(queue)
+    name = find_queue(queue).name
+    tenant = current_tenant()
+    flow_id = whole_id(notification.flow, tenant)
+    refusal = None
+    if needs_check(name, flow_id, tenant):
+        try:
+            check_tenant(name, flow_id, tenant)
+        except PostroomError as error:
+            refusal = error
+
+    def payload_for(headers: Headers) -> FlowNotification:
+        final_id = whole_id(notification.flow, tenant_of(headers))
+        check_id(name, final_id)
+        return msgspec.structs.replace(notification, flow=final_id)
+
+    return tenants_message_of(route, payload_for, options, refusal)
 
 
 def _notification(
@@ -131,12 +170,12 @@ def has_flow(queue: str) -> bool:
     return role_of(queue) is QueueRole.FLOW
 
 
-def _signals_of(queue: QueueLike) -> str:
-    """Returns the name of the queue of a flow's signals. Raises UnknownQueue."""
+def _signals_of(queue: QueueLike) -> Route[Any]:
+    """Returns the queue of a flow's signals. Raises UnknownQueue."""
     name = find_queue(queue).name
     if find_assignment(name) is None or not has_flow(name):
         raise UnknownQueue(f"queue {name!r} has no flow: declare its function with @flow")
-    return signals_queue(name)
+    return find_route(signals_queue(name))
 
 
 # In the handler of the queue of signals
@@ -149,7 +188,11 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
     flow = signal.flow
     stored = store.load(flow)
     if isinstance(signal, FlowNotification):
-        _store_notification(store, stored, signal, signal.event_id or event.id)
+        if stored is None:
+            flow = store.call(partial(_flow_meant_by, store, flow, event))
+            stored = None if flow == signal.flow else store.load(flow)
+        notification = msgspec.structs.replace(signal, flow=flow)
+        _store_notification(store, stored, notification, signal.event_id or event.id)
     elif isinstance(signal, FlowCancellation):
         _receive_cancellation(store, stored, signal, event)
     elif stored is not None and stored.state is FlowState.WAITING and stored.record.lease == signal.lease:
@@ -169,6 +212,22 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
             deadline = msgspec.json.encode(suspension.until)
             store.results.change_step(flow, suspension.operation, StepState.STARTED, StepState.FAILED, deadline)
         store.wake_if_ready(flow)
+
+
+def _flow_meant_by(store: FlowStore, flow: str, notification: Message) -> str:
+    """Returns the id of the flow for a notification whose own id has not begun. It differs if release 0.11 has
+    published one of the two. Raises Bury if the id belongs to a tenant whom the caller has not named."""
+    tenant = tenant_of(notification.headers)
+    flow_id = whole_id(flow, tenant)
+    if flow_id != flow:
+        return flow if store.load(flow_id) is None else flow_id
+    try:
+        refuse_unless_found(store.broker, store.queue, flow, tenant)
+    except BrokerError:
+        raise
+    except PostroomError as error:
+        raise Bury(f"it is for no flow, because {error}") from None
+    return former_id(store.broker, store.queue, flow) or flow
 
 
 def _store_notification(

@@ -27,7 +27,7 @@ from postroom.extend import Broker, MissingQueue, SweepAction
 from postroom.extensions.results.argument_hashes import hash_call
 from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.item_rows import ItemRows, is_complete
-from postroom.extensions.results.outcome_rows import OutcomeRows
+from postroom.extensions.results.outcome_rows import OutcomeRows, encode_tenant
 from postroom.extensions.results.output_rows import OutputPart, OutputRows
 from postroom.extensions.results.results import (
     DEFAULT_RETENTION,
@@ -107,7 +107,9 @@ class FlowStore:
             if after is None or after == stored:
                 return after, action
             if after.state in ENDED and stored is not None and stored.record.event is not None:
-                OutcomeRows.of(self.results).set_arguments(flow, hash_call(self.queue, stored.record.event))
+                start = stored.record.event
+                hashes = hash_call(self.queue, start)
+                OutcomeRows.of(self.results).set_arguments(flow, hashes, tenant=encode_tenant(start.headers))
             after, row = _versioned(stored, after)
             before = None if stored is None else (stored.version, stored.runner)
             if self.results.swap_own(flow, before, row, kept if after.state in ENDED else MAX_RETENTION):

@@ -27,6 +27,7 @@ from postroom.base.databases.dialect import NOW, Dialect, error_code
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.headers import SUPERSEDES
 from postroom.base.wire.message import Message
+from postroom.base.wire.tenants import split_id
 
 from .cleanup import Execute
 
@@ -223,7 +224,23 @@ class SQLInbox(ABC):
                 is_new = other_run != run and claims[places[event_key]].overrides(other_run, at)
                 if is_new and self._takes_over(execute, run, event_key, other_run):
                     keys.append(event_key)
-        return sorted(places[event_key] for event_key in keys)
+        return self._without_common_runs(execute, claims, sorted(places[event_key] for event_key in keys))
+
+    def _without_common_runs(self, execute: Execute, claims: Sequence[_Claim], places: list[int]) -> list[int]:
+        """Leaves out the positions of tenants' ids that have run without a tenant, which counts for all of them."""
+        common_keys = {}
+        for place in places:
+            chosen_id, label = split_id(claims[place].id)
+            if label:
+                common_keys[place] = key(chosen_id, _PLAIN_ID)
+        if not common_keys:
+            return places
+        rows = self._runs(execute, list(set(common_keys.values())))
+        runs = {event_key: (run, at) for event_key, run, at in rows if not run.startswith(_CANCELLATION)}
+        blocking_runs = {place: runs[event_key] for place, event_key in common_keys.items() if event_key in runs}
+        return [
+            place for place in places if place not in blocking_runs or claims[place].overrides(*blocking_runs[place])
+        ]
 
     def _runs(self, execute: Execute, keys: Sequence[str]) -> list[tuple[str, str, float]]:
         return list(execute(f"{_RUNS}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), changes=False))

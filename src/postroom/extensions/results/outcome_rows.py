@@ -4,8 +4,11 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.message import Headers
+from postroom.base.wire.tenants import tenant_headers
 from postroom.extend import ResultsTable
 
 from .argument_hashes import ARGUMENTS
@@ -23,19 +26,26 @@ SET expires = excluded.expires,
     state = excluded.state, source = excluded.source, body = excluded.body, at = excluded.at
 """
 _SET_ARGUMENTS: Final = f"""
-UPDATE results SET source = %s, at = %s, expires = %s WHERE {OF_EVENT} AND step = '{ARGUMENTS}' AND item = 0
+UPDATE results SET source = %s, body = %s, at = %s, expires = %s
+WHERE {OF_EVENT} AND step = '{ARGUMENTS}' AND item = 0
 """  # noqa: S608
 
 
 class KeptResult(Struct, gc=False):
-    """What an event has returned, and the hashes of its arguments."""
+    """What an event has returned, the hashes of its arguments, and what ``encode_tenant`` returns for it."""
 
     queue: str
     event: str
     source: str
     body: bytes
     hashes: str
+    tenant: bytes
     retention: float
+
+
+def encode_tenant(headers: Headers) -> bytes:
+    """Returns those of an event's headers that name its tenant, as JSON."""
+    return msgspec.json.encode(tenant_headers(headers))
 
 
 def set_done(table: ResultsTable, kept_results: Sequence[KeptResult]) -> bool:
@@ -46,7 +56,7 @@ def set_done(table: ResultsTable, kept_results: Sequence[KeptResult]) -> bool:
     values: list[object] = []
     for kept in latest_results.values():
         values += kept.queue, kept.event, now + kept.retention, kept.source, kept.body, now
-        values += kept.queue, kept.event, kept.hashes, b"null", now
+        values += kept.queue, kept.event, kept.hashes, kept.tenant, now
     insert = _INSERT + ", ".join([_RESULT_VALUES] * len(latest_results))
     if table(insert + _OR_KEEP, values, WRITE) == 2 * len(kept_results):
         return True
@@ -62,14 +72,22 @@ class OutcomeRows(Results):
     """Writes the outcomes of a queue's events. ``StoredOutcome`` decodes them."""
 
     def replace_result(self, kept: KeptResult) -> None:
-        self._change(_SET_ARGUMENTS, kept.hashes, time.time(), None, self._queue, kept.event)
+        self._change(_SET_ARGUMENTS, kept.hashes, kept.tenant, time.time(), None, self._queue, kept.event)
         self._write_own(SET_OWN, kept.event, ResultState.DONE, kept.source, kept.body, kept.retention)
 
-    def set_arguments(self, event: str, hashes: str, retention: float = MAX_RETENTION) -> None:
-        """Stores the hashes of an event's arguments. ``retention`` applies as long as it has no row of its own."""
-        if not self.add(event, ARGUMENTS, item=0, state=0, source=hashes, body=b"null", retention=retention):
+    def set_arguments(
+        self, event: str, hashes: str, retention: float = MAX_RETENTION, tenant: bytes = b"null"
+    ) -> None:
+        """Stores the hashes of an event's arguments, and its tenant. ``retention`` applies as long as it has no row
+        of its own."""
+        if not self.add(event, ARGUMENTS, item=0, state=0, source=hashes, body=tenant, retention=retention):
             now = time.time()
-            self._change(_SET_ARGUMENTS, hashes, now, now + retention, self._queue, event)
+            self._change(_SET_ARGUMENTS, hashes, tenant, now, now + retention, self._queue, event)
+
+    def read_tenant(self, event: str) -> Headers | None:
+        """Returns the headers that name an ended event's tenant. Release 0.11 and earlier have not stored them."""
+        row = self.one(event, ARGUMENTS)
+        return None if row is None else msgspec.json.decode(row.body, type=Headers | None)
 
     def set_buried(
         self, event: str, reason: bytes, replaces_until: float, retention: float, source: str = ""

@@ -36,7 +36,7 @@ from postroom.extend import (
 )
 
 from .argument_hashes import hash_call
-from .outcome_rows import KeptResult, OutcomeRows, set_done
+from .outcome_rows import KeptResult, OutcomeRows, encode_tenant, set_done
 from .output_rows import JOB, OutputRows
 from .result_notes import describe_problem, write_note
 from .results import END_OF_TIME, find_results, results
@@ -146,7 +146,7 @@ class KeptResults(Extension):
             reason = msgspec.json.encode(ending.reason)
             OutcomeRows(handler_table(queue, message.epoch), queue).set_buried(message.id, reason, buried_at, seconds)
             return
-        if _skips_duplicates(queue, job) or h.CANCELS in message.headers or ending.cause is Cause.MARKED:
+        if skips_duplicates(queue, job) or h.CANCELS in message.headers or ending.cause is Cause.MARKED:
             replaces_until = 0.0  # No earlier outcome is replaced.
         elif ending.cause is Cause.DELETED:
             replaces_until = END_OF_TIME
@@ -184,9 +184,11 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
         )
 
 
-def _skips_duplicates(queue: str, job: str) -> bool:
+def skips_duplicates(queue: str, job: str) -> bool:
     """Returns whether a later event with the same id would not run, so that discarding it must keep the result."""
-    assignment = assignments()[queue]
+    assignment = find_assignment(queue)
+    if assignment is None:
+        return False
     return assignment.jobs.get(job, assignment).options.once or assignment.role is QueueRole.FLOW
 
 
@@ -229,7 +231,10 @@ def _prepare_write(assignment: Assignment, attempt: Attempt, result: Any) -> _Re
     if value.problem:
         log.error("job %s %s is done, but %s", queue.name, event.id, describe_problem(value))
     hashes = hash_call(queue.name, event)
-    kept = KeptResult(queue.name, event.id, source, value.body, hashes, assignment.options.keep_results or 0.0)
+    tenant = encode_tenant(event.headers)
+    kept = KeptResult(
+        queue.name, event.id, source, value.body, hashes, tenant, assignment.options.keep_results or 0.0
+    )
     return _ResultWrite(kept, event.epoch, event.is_repeated, has_output=attempt.output is not None)
 
 

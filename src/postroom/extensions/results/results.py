@@ -40,6 +40,9 @@ INSERT INTO results (queue, event, expires, {COLUMNS}) VALUES (%s, %s, %s, %s, %
 ON CONFLICT DO NOTHING
 """  # noqa: S608
 _NEXT_EVENT: Final = "SELECT event FROM results WHERE queue = %s AND event > %s ORDER BY event LIMIT 1"
+_IDS_BETWEEN: Final = (
+    f"SELECT event FROM results WHERE queue = %s AND event > %s AND event < %s AND {IS_OWN} LIMIT %s"  # noqa: S608
+)
 _ROWS_WITH_EXPIRY: Final = f"SELECT expires, {COLUMNS} FROM results WHERE {OF_EVENT} ORDER BY step, item"  # noqa: S608
 # A version is a time in milliseconds. It is compared with a tolerance, because a server may round what it sends.
 VERSION_TOLERANCE: Final = 0.0004
@@ -169,6 +172,10 @@ class Results:
             self.add(event, "", 0, state, source, body, retention)
 
     # Many events
+
+    def ids_between(self, first: str, end: str, limit: int) -> list[str]:
+        """Returns up to ``limit`` ids that sort between two texts, of events that have a row of their own."""
+        return [str(event) for (event,) in self._select(_IDS_BETWEEN, self._queue, first, end, limit)]
 
     def has_any(self) -> bool:
         return bool(self._select("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))

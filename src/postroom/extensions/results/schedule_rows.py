@@ -15,6 +15,7 @@ from msgspec import Struct
 from postroom.base.databases.tables import RESULTS
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import PENDING_SCHEDULES, SCHEDULES
+from postroom.base.wire.tenants import MARK
 from postroom.extend import Broker, Transaction, current
 
 from .results import OWN, READ, SET_OWN, WRITE, require_results
@@ -88,9 +89,13 @@ class ScheduleRows:
     def delete(self, name: str, version: str) -> bool:
         return bool(self._table(_DELETE, (SCHEDULES, name, version), WRITE))
 
-    def page(self, prefix: str, after: str, limit: int) -> list[bytes]:
-        """Returns the first schedules whose names begin with ``prefix`` and follow ``after``."""
+    def page(self, prefix: str, after: str, limit: int, suffix: str = "") -> list[bytes]:
+        """Returns the first schedules whose names begin with ``prefix`` and follow ``after``. With a ``suffix``, a
+        name that has a tenant must contain it."""
         condition, values = self._name_range(prefix, after)
+        if suffix:
+            condition += f" AND ({_CONTAINS} OR NOT {_CONTAINS})"
+            values += _make_like_pattern(suffix), _make_like_pattern(MARK)
         statement = f"SELECT body FROM results WHERE queue = %s AND {condition} ORDER BY event LIMIT %s"  # noqa: S608
         return [bytes(body) for (body,) in self._select(statement, SCHEDULES, *values, limit)]
 

@@ -13,6 +13,8 @@ from msgspec.structs import replace
 from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
+from postroom.base.wire.tenants import MARK, split_id
+from postroom.base.wire.tick_ids import tick_id
 
 
 class StoredSchedule(Struct, frozen=True):
@@ -26,6 +28,7 @@ class StoredSchedule(Struct, frozen=True):
         problem: Why its job cannot be enqueued, or an empty string.
         retry_at: When a stalled schedule is tried again. None if it is not stalled.
         details: The call's header ``CALL_DETAILS``.
+        tenant: The headers that name the tenant for which its job runs. Release 0.11 and earlier have none.
     """
 
     name: str
@@ -39,14 +42,20 @@ class StoredSchedule(Struct, frozen=True):
     problem: str = ""
     retry_at: float | None = None
     details: str = ""
+    tenant: Headers | None = None
 
     @property
     def headers(self) -> Headers:
-        """The headers that say how to read the payload."""
+        """The headers that say how to read the payload, and for whom the job runs."""
         headers: Headers = {h.CALL: True} if self.is_call else {}
         if self.details:
             headers[h.CALL_DETAILS] = self.details
-        return headers
+        return headers | (self.tenant or {})
+
+    def event_id(self, due: datetime) -> str:
+        """Returns the id of the job that is due at this time."""
+        chosen_name, label = split_id(self.name)
+        return tick_id(chosen_name, due) + (MARK + label if label else "")
 
 
 class ScheduleEvent(Struct, frozen=True, omit_defaults=True):

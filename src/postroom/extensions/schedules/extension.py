@@ -6,13 +6,13 @@ from typing import Final
 
 from postroom.base.wire.message import new_id
 from postroom.base.wire.reserved_names import SCHEDULES
-from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import PostroomError
 from postroom.extend import (
     Extension,
     Handler,
     PlannedSchedule,
     QueuePolicy,
+    current_tenant,
     find_queue,
     queue_json_publish,
     send_messages,
@@ -96,7 +96,7 @@ class RunTimeSchedules(Extension):
 
 def run_now(name: str, uncommitted: StoredSchedule | None = None) -> str:
     """Enqueues a schedule's job at once, and returns its id. ``uncommitted`` replaces the stored schedule."""
-    schedule = uncommitted or ScheduleStore().get(name)
+    schedule = uncommitted or ScheduleStore().find(name, current_tenant())
     if schedule is None:
         raise PostroomError(f"there is no schedule {name!r}: set it first, and commit if that is in a transaction")
     message = message_for(schedule, new_id())
@@ -105,7 +105,7 @@ def run_now(name: str, uncommitted: StoredSchedule | None = None) -> str:
 
 
 def _planned(schedule: StoredSchedule) -> PlannedSchedule:
-    latest_id = "" if schedule.latest is None else tick_id(schedule.name, schedule.latest)
+    latest_id = "" if schedule.latest is None else schedule.event_id(schedule.latest)
     queue, event = queue_and_event(schedule.job, latest_id)
     return PlannedSchedule(
         queue=queue,

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from postroom.base.wire.codec import to_json
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import SCHEDULES
-from postroom.base.wire.tick_ids import tick_id
 from postroom.base.wire.values import ANY
 from postroom.extend import (
     PublishOptions,
@@ -90,7 +89,7 @@ def _previous_run(schedule: StoredSchedule) -> PreviousRun | None:
     if schedule.latest is None:
         return None
     try:
-        return previous_run(schedule.job, schedule.times, tick_id(schedule.name, schedule.latest), schedule.latest)
+        return previous_run(schedule.job, schedule.times, schedule.event_id(schedule.latest), schedule.latest)
     except Exception:  # noqa: BLE001 - ``_advance`` meets the same error, and stores it as the schedule's problem
         return None
 
@@ -110,7 +109,7 @@ def _advance(
             due = due[-1:]  # Several would run beside each other.
         payload = ANY.decode(to_json(schedule.payload), "")  # Its secrets are stored with the newest key.
         outgoing = [
-            with_schedule_header(schedule.times, message_for(schedule, tick_id(schedule.name, time))) for time in due
+            with_schedule_header(schedule.times, message_for(schedule, schedule.event_id(time))) for time in due
         ]
     except Exception as error:  # A deploy may mend it. The others must not wait for that.
         if schedule.problem != describe_error(error):

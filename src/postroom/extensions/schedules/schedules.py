@@ -2,30 +2,41 @@
 
 import builtins
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_printed, parse_schedule
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import parse, to_json
 from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.response import ResponseStruct
-from postroom.base.wire.tick_ids import tick_id
-from postroom.errors import DeclarationError, PostroomError, WrongPayload
+from postroom.base.wire.tenants import Tenant, split_id, tenant_headers, tenant_of, whole_name
+from postroom.errors import DeclarationError, PostroomError, Unsupported, WrongPayload
 from postroom.extend import (
+    PublishOptions,
     Queue,
-    aqueue_json_publish,
+    asend,
     assign_queue,
     current,
+    current_tenant,
+    find_route,
     joins_at_call,
+    may_be_vague,
     publish_unrelayed,
-    queue_json_publish,
     refuse_async,
+    send,
+    tenants_message_of,
+    with_callers_context,
 )
 from postroom.extensions.calls.definition import definition_of
+from postroom.extensions.tenant_ids import unless_unavailable
 
 from .changes import ScheduleEvent, StoredSchedule
 from .extension import RunTimeSchedules, run_now
@@ -43,7 +54,7 @@ class ScheduleInfo(ResponseStruct, frozen=True):
     """A schedule as it is stored.
 
     Attributes:
-        name: Its name.
+        name: Its name. For a caller without a tenant, it ends in the schedule's tenant.
         job: The name of its job or flow.
         arguments: The arguments, as JSON data in which secrets are masked. For a flow with one parameter, it is
             that argument.
@@ -141,43 +152,46 @@ class Schedules:
         connection: Any = None,
     ) -> None:
         """Does what ``set`` does, from async code."""
-        event = _set_event(name, job, arguments, self._times(every, missed), paused=paused)
-        remember(event, await aqueue_json_publish(SCHEDULES, event, connection=connection))
+        await _apublish(_set_event(name, job, arguments, self._times(every, missed), paused=paused), connection)
 
     @joins_at_call
     async def apause(self, name: str, *, connection: Any = None) -> None:
         """Does what ``pause`` does, from async code."""
-        await aqueue_json_publish(SCHEDULES, ScheduleEvent("pause", _checked(name)), connection=connection)
+        await _apublish(ScheduleEvent("pause", _checked(name)), connection)
 
     @joins_at_call
     async def aresume(self, name: str, *, connection: Any = None) -> None:
         """Does what ``resume`` does, from async code."""
-        await aqueue_json_publish(SCHEDULES, ScheduleEvent("resume", _checked(name)), connection=connection)
+        await _apublish(ScheduleEvent("resume", _checked(name)), connection)
 
     @joins_at_call
     async def adelete(self, name: str, *, connection: Any = None) -> None:
         """Does what ``delete`` does, from async code."""
-        await aqueue_json_publish(SCHEDULES, ScheduleEvent("delete", _checked(name)), connection=connection)
+        await _apublish(ScheduleEvent("delete", _checked(name)), connection)
 
     def run_now(self, name: str) -> str:
         """Enqueues a schedule's job once more, and returns its id. The job does not wait for a commit, but has the
         arguments that the caller's transaction has set."""
         refuse_on_a_loop("schedules.run_now", "arun_now")
-        return run_now(name, uncommitted_schedule(_checked(name)))
+        name = _of_caller(name)
+        return run_now(name, uncommitted_schedule(name))
 
+    @with_callers_context
     async def arun_now(self, name: str) -> str:
         """Does what ``run_now`` does, from async code."""
         import asyncio
 
-        return await asyncio.to_thread(run_now, name, uncommitted_schedule(_checked(name)))
+        name = _of_caller(name)
+        return await asyncio.to_thread(run_now, name, uncommitted_schedule(name))
 
     def get(self, name: str) -> ScheduleInfo | None:
         """Returns the schedule with this name, or None."""
         refuse_on_a_loop("schedules.get", "aget")
         publish_unrelayed()
-        schedule = ScheduleStore().get(_checked(name))
+        schedule = ScheduleStore().find(_of_caller(name), current_tenant())
         return None if schedule is None else _info(schedule)
 
+    @with_callers_context
     async def aget(self, name: str) -> ScheduleInfo | None:
         """Does what ``get`` does, from async code."""
         return await current().workers.call_in_thread(partial(self.get, name))
@@ -192,6 +206,7 @@ class Schedules:
             raise PostroomError(f"preview(count={count!r}): give 1 to {MAX_PREVIEW_COUNT}")
         return self._times(every, "latest").upcoming(datetime.now(UTC), count)
 
+    @with_callers_context
     async def alist(
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None
     ) -> builtins.list[ScheduleInfo]:
@@ -201,7 +216,7 @@ class Schedules:
     def list(
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None
     ) -> builtins.list[ScheduleInfo]:
-        """Returns the schedules whose names begin with ``prefix``, ordered by name.
+        """Returns the schedules whose names begin with ``prefix``, ordered by name. A tenant gets only its own.
 
         Args:
             after: The last name of the previous page.
@@ -215,7 +230,11 @@ class Schedules:
         if prefix:
             prefix = _checked(prefix)
         after = _checked(after) if after else ""
-        return [_info(schedule) for schedule in store.page(prefix, after, limit)]
+        tenant = current_tenant()
+        if not tenant:
+            return [_info(schedule) for schedule in store.page(prefix, after, limit)]
+        schedules = map(_info, store.of_tenant(tenant, prefix))
+        return [schedule for schedule in schedules if schedule.name > after][:limit]
 
     def _times(self, every: Every, missed: Missed) -> ScheduleTimes:
         if isinstance(every, str):
@@ -240,11 +259,61 @@ def _interval(min_interval: str | float | timedelta) -> ScheduleTimes:
 
 def _publish(event: ScheduleEvent, connection: Any) -> None:
     refuse_async(f"schedules.{event.action}", f"a{event.action}", connection)
-    remember(event, queue_json_publish(SCHEDULES, event, connection=connection))
+    options = PublishOptions(connection=connection)
+    message = _message_of(event, options)
+    send(find_route(SCHEDULES), [message], options)
+    remember(_for_tenant(event, message.headers), message.id)
+
+
+async def _apublish(event: ScheduleEvent, connection: Any) -> None:
+    import asyncio
+
+    options = PublishOptions(connection=connection)
+    if may_be_vague(current_tenant()):
+        message = await asyncio.to_thread(_message_of, event, options)
+    else:
+        message = _message_of(event, options)
+    await asend(find_route(SCHEDULES), [message], options)
+    remember(_for_tenant(event, message.headers), message.id)
+
+
+def _message_of(event: ScheduleEvent, options: PublishOptions) -> Message:
+    """Returns the message for a change of the schedule of the caller's tenant. It blocks if that ``may_be_vague``."""
+    refusal = None
+    if may_be_vague(current_tenant()):
+        try:
+            unless_unavailable(partial(_find, _of_caller(event.name), current_tenant()))
+        except PostroomError as error:
+            refusal = error
+    return tenants_message_of(find_route(SCHEDULES), partial(_for_tenant, event), options, refusal)
+
+
+def _find(name: str, tenant: Tenant) -> StoredSchedule | None:
+    with suppress(Unsupported):  # This process does not know the database of the schedules.
+        return ScheduleStore().find(name, tenant)
+    return None
+
+
+def _for_tenant(event: ScheduleEvent, headers: Headers) -> ScheduleEvent:
+    """Returns the change for the tenant in these headers. Raises PostroomError if its job could not be enqueued."""
+    tenant = tenant_of(headers)
+    name = whole_name(event.name, tenant)
+    if event.schedule is None:
+        return replace(event, name=name)
+    if split_id(name)[1] != tenant.label:
+        raise PostroomError(f"the schedule {name!r} belongs to a tenant: set it for that tenant, with set_tenant")
+    schedule = replace(event.schedule, name=name, tenant=tenant_headers(headers))
+    # A trial message refuses a missing key, and a name that is too long for an id.
+    message_for(schedule, schedule.event_id(datetime.now(UTC).replace(microsecond=0)))
+    return replace(event, name=name, schedule=schedule)
+
+
+def _of_caller(name: str) -> str:
+    return whole_name(_checked(name), current_tenant())
 
 
 def _checked(name: str) -> str:
-    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or not name.isprintable():
+    if not isinstance(name, str) or not 0 < len(split_id(name)[0]) <= MAX_NAME_LENGTH or not name.isprintable():
         raise PostroomError(f"a schedule's name has 1 to {MAX_NAME_LENGTH} printable characters, not {name!r:.90}")
     return name
 
@@ -268,14 +337,12 @@ def _set_event(
         times=times,
         details=h.text(content.headers, h.CALL_DETAILS),
     )
-    # A trial message refuses a missing key, and a name that is too long for an id.
-    message_for(schedule, tick_id(name, datetime.now(UTC).replace(microsecond=0)))
     return ScheduleEvent("set", name, schedule, paused=paused)
 
 
 def _info(schedule: StoredSchedule) -> ScheduleInfo:
     return ScheduleInfo(
-        name=schedule.name,
+        name=split_id(schedule.name)[0] if current_tenant() else schedule.name,
         job=schedule.job,
         arguments=parse(masked_json(to_json(schedule.payload))),
         every=str(schedule.times),

@@ -6,10 +6,13 @@ from datetime import UTC, datetime
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from postroom.base.wire.codec import to_json
+from postroom.base.wire.tenants import MARK, Tenant, split_id, tenants_range
 from postroom.extend import broker, current
 from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleRows, ScheduleState, VersionedRow
+from postroom.extensions.tenant_ids import MAX_READ, refuse_tenants_ids
 
 from .changes import Marks, ScheduleEvent, StoredSchedule, marks_after, schedule_after
 
@@ -37,13 +40,37 @@ class ScheduleStore:
         self._apply_pending(name)
         return _schedule_in(self._rows.get(name))
 
-    def page(self, prefix: str = "", after: str = "", limit: int | None = None) -> list[StoredSchedule]:
-        """Returns the schedules whose names begin with ``prefix`` and follow ``after``, ordered by name."""
+    def find(self, name: str, tenant: Tenant) -> StoredSchedule | None:
+        """Returns the schedule that a caller with this tenant means by a whole name. Raises PostroomError if the
+        name belongs to a tenant whom the caller has not named."""
+        schedule = self.get(name) or self._former_schedule(name)
+        if schedule is None and not tenant.name:
+            first, _ = tenants_range(name)
+            names = [other.name for other in self.page(first, limit=MAX_READ)]
+            refuse_tenants_ids(f"the schedule {split_id(name)[0]!r}", name, names, tenant)
+        return schedule
+
+    def of_tenant(self, tenant: Tenant, prefix: str) -> list[StoredSchedule]:
+        """Returns a tenant's schedules whose names begin with ``prefix``, and those whose tenant is unknown, in the
+        order of the names that the tenant has chosen."""
+        schedules = {}
+        for schedule in self.page(prefix, suffix=MARK + tenant.label):
+            chosen_name, label = split_id(schedule.name)
+            is_former = not label and schedule.tenant is None
+            if (label == tenant.label or is_former) and chosen_name.startswith(prefix):
+                schedules[chosen_name] = schedule
+        return [schedules[name] for name in sorted(schedules)]
+
+    def page(
+        self, prefix: str = "", after: str = "", limit: int | None = None, suffix: str = ""
+    ) -> list[StoredSchedule]:
+        """Returns the schedules whose names begin with ``prefix`` and follow ``after``, ordered by name. With a
+        tenant's ``suffix``, it leaves out most of those of other tenants."""
         self._apply_all_pending(prefix)
         schedules: list[StoredSchedule] = []
         while True:
             size = PAGE_SIZE if limit is None else min(PAGE_SIZE, limit - len(schedules))
-            bodies = self._rows.page(prefix, after, size)
+            bodies = self._rows.page(prefix, after, size, suffix)
             schedules += map(_decode, bodies)
             if len(bodies) < size or len(schedules) == limit:
                 return schedules
@@ -107,6 +134,7 @@ class ScheduleStore:
     def _apply(self, event: ScheduleEvent, published: float, is_latest: bool) -> None:
         # A time that has passed while the change was waiting counts as missed.
         now = datetime.fromtimestamp(min(published, current().clock()), UTC)
+        self._adopt_former_schedule(event.name, published)
         row = self._rows.get(event.name)
         made_at, marks = self._mark(event, published, is_latest=is_latest, exists=row is not None)
         while True:
@@ -118,6 +146,20 @@ class ScheduleStore:
             if is_written and newest_marks == marks:
                 return
             marks = newest_marks
+
+    def _former_schedule(self, name: str) -> StoredSchedule | None:
+        """Returns the schedule that release 0.11 has stored under a tenant's name. Its tenant is unknown, so it
+        counts for all of them, as it did then."""
+        chosen_name, label = split_id(name)
+        schedule = self.get(chosen_name) if label else None
+        return schedule if schedule is not None and schedule.tenant is None else None
+
+    def _adopt_former_schedule(self, name: str, published: float) -> None:
+        """Gives such a schedule to the first tenant that changes it, so that it does not run beside the new one."""
+        schedule = self._former_schedule(name)
+        if schedule is not None:
+            self.swap(None, replace(schedule, name=name))
+            self._apply(ScheduleEvent("delete", schedule.name), published, is_latest=True)
 
     def _mark(self, event: ScheduleEvent, published: float, is_latest: bool, exists: bool) -> tuple[float, Marks]:
         """Records a change in the marks of its name. Returns the time that it has there, and the marks."""

@@ -25,6 +25,7 @@ from postroom.core.queues.queue import QueueLike
 from postroom.core.queues.roles import owning_queue, role_of
 from postroom.core.relay.sources import publish_unrelayed
 from postroom.core.runtime import runtime
+from postroom.core.runtime.tenant import current_tenant
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
 from postroom.extensions.flows.machine import FollowUp, RewindInput, template
@@ -35,6 +36,7 @@ from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.flow_rows import FlowRows, count_by_state, require_flow_rows
 from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import FlowState
+from postroom.extensions.tenant_ids import find_id, refuse_unless_found
 
 from .abbreviations import abbreviates, names_another_event
 
@@ -142,7 +144,12 @@ def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
         PostroomError: The flow is running, has ended or has no such step, or the call would block an event loop.
     """
     refuse_on_a_loop("rewind_flow", "asyncio.to_thread(rewind_flow, …)")
-    rewind_to_step(runtime.broker(), registry.find_queue(queue).name, flow_id, step)
+    broker = runtime.broker()
+    route = registry.find_route(queue)
+    tenant = current_tenant()
+    flow_id = find_id(broker, route, flow_id, tenant)
+    refuse_unless_found(broker, route.name, flow_id, tenant)
+    rewind_to_step(broker, route.name, flow_id, step)
 
 
 def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: float | None = None) -> None:
