@@ -82,6 +82,7 @@ def isolated_file() -> Iterator[None]:
     environment, import_path, folder = dict(os.environ), list(sys.path), Path.cwd()
     previous_modules = set(sys.modules)
     previous_runtime = runtime.swap(runtime.current().copy())
+    runtime.current().extensions.may_name_tenants = False  # Another file may have imported set_tenant.
     yield
     os.chdir(folder)
     sys.path[:] = import_path

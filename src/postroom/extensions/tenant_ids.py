@@ -81,7 +81,13 @@ def check_tenant(queue: str, event_id: str, tenant: Tenant) -> None:
 
 def refuse_unless_found(broker: Broker, queue: str, event_id: str, tenant: Tenant) -> None:
     """Does what ``refuse_without_tenant`` does, for an id that has not been looked up."""
-    if not _may_lack_tenant(queue, event_id, tenant) or stored_outcome(broker, queue, event_id) is not None:
+    if _may_lack_tenant(queue, event_id, tenant) and stored_outcome(broker, queue, event_id) is None:
+        refuse_unless_waiting(broker, queue, event_id, tenant)
+
+
+def refuse_unless_waiting(broker: Broker, queue: str, event_id: str, tenant: Tenant) -> None:
+    """Does what ``refuse_without_tenant`` does, for an id that the table ``results`` does not have."""
+    if not _may_lack_tenant(queue, event_id, tenant):
         return
     ids = _in_results(broker, queue, event_id) or _in_broker(broker, queue, event_id, tenant)
     if ids and broker.find(queue, event_id) is None:

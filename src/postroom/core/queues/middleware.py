@@ -65,6 +65,7 @@ def around_publish(function: AroundPublish) -> AroundPublish:
             "it also runs where there is no event loop, so remove the async"
         )
     current().extensions.install(_PublishMiddleware(function))
+    current().extensions.expect_tenants()
     return function
 
 
@@ -125,8 +126,6 @@ class _AsyncConsumeMiddleware(ConsumeMiddleware):
 
 
 class _PublishMiddleware(Extension):
-    may_name_tenant = True
-
     def __init__(self, function: AroundPublish) -> None:
         self._enter: Callable[..., AbstractContextManager[object]] = managers_of(function, "around_publish")
 

@@ -151,9 +151,6 @@ class Extension:
     may_block_publish = True
     """Whether ``around_publish`` may wait for something, so that async code must call it on a thread."""
 
-    may_name_tenant = False
-    """Whether ``around_publish`` may set the header ``tenant``."""
-
     def context_headers(self) -> Headers:
         """Returns the headers that give a new event the caller's context. Unlike ``around_publish``, it always runs
         in the caller's own thread or task."""

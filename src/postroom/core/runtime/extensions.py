@@ -61,6 +61,8 @@ class Extensions:
         self.integrations = integrations
         self.awaits_startup = False
         """Whether the application is being imported for a consumer, so that ``on_startup`` will follow."""
+        self.may_name_tenants = False
+        """Whether the application has ``set_tenant``, or middleware that may set the header ``tenant``."""
         self._catalog = catalog
         self._by_module = {builtin.module: builtin for builtin in catalog if builtin.module is not None}
         self._loaded: dict[str, Extension] = {}
@@ -75,6 +77,9 @@ class Extensions:
         overrides INSTALLED_APPS."""
         if type(extension) not in map(type, self.installed):
             self.install(extension)
+
+    def expect_tenants(self) -> None:
+        self.may_name_tenants = True
 
     def load_integrations(self) -> None:
         """Imports the applications of other libraries that the settings name, and declares their queues."""
@@ -146,7 +151,9 @@ class Extensions:
 
     def copy(self) -> Extensions:
         """Returns an independent collection with the same installed extensions."""
-        return Extensions(self._catalog, self.installed, self.integrations)
+        extensions = Extensions(self._catalog, self.installed, self.integrations)
+        extensions.may_name_tenants = self.may_name_tenants
+        return extensions
 
     def _load(self, builtin: Builtin) -> Extension:
         if builtin.name not in self._loaded:

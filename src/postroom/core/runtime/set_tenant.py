@@ -1,4 +1,5 @@
-"""``set_tenant``. It has a module of its own, whose import shows that the application has tenants."""
+"""``set_tenant``. Its import already shows that the application has tenants, so that a process whose first request
+is a webhook checks the id too."""
 
 from contextvars import Token
 from typing import Any
@@ -6,7 +7,10 @@ from uuid import UUID
 
 from postroom.errors import PostroomError
 
+from .runtime import current
 from .tenant import state_tenant
+
+current().extensions.expect_tenants()
 
 
 def set_tenant(tenant: str | int | UUID | None) -> Token[Any]:
@@ -26,4 +30,5 @@ def set_tenant(tenant: str | int | UUID | None) -> Token[Any]:
         tenant = str(tenant)
     if isinstance(tenant, bool) or not isinstance(tenant, str | int | None):
         raise PostroomError(f"set_tenant({tenant!r:.80}): give the tenant's name or id, or None for no tenant")
+    current().extensions.expect_tenants()  # A test may have replaced the runtime.
     return state_tenant(tenant)

@@ -1,6 +1,5 @@
 """The tenant for which the calling code runs."""
 
-import sys
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar, Token
 from functools import partial, wraps
@@ -33,9 +32,7 @@ def may_be_vague(tenant: Tenant) -> bool:
     if tenant.name:
         return False
     extensions = current().extensions
-    if f"{__package__}.set_tenant" in sys.modules:
-        return True
-    if any(extension.may_name_tenant for extension in extensions.installed):
+    if extensions.may_name_tenants:
         return True
     return not tenant.schema and h.TENANT_SCHEMA in extensions.context_headers()
 

@@ -35,7 +35,7 @@ from postroom.extend import (
     tenants_message_of,
 )
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.extensions.tenant_ids import check_tenant, former_id, needs_check, refuse_unless_found
+from postroom.extensions.tenant_ids import check_tenant, former_id, needs_check, refuse_unless_waiting
 
 from .fingerprint import details_in
 from .functions import as_json
@@ -222,7 +222,7 @@ def _flow_meant_by(store: FlowStore, flow: str, notification: Message) -> str:
     if flow_id != flow:
         return flow if store.load(flow_id) is None else flow_id
     try:
-        refuse_unless_found(store.broker, store.queue, flow, tenant)
+        refuse_unless_waiting(store.broker, store.queue, flow, tenant)
     except BrokerError:
         raise
     except PostroomError as error:
