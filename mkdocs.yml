@@ -70,7 +70,8 @@ nav:
       - Fairness and priorities: how-to/fairness.md
       - Run jobs in order: how-to/order.md
       - Async jobs: how-to/async-workers.md
-      - Pass a tenant or request id: how-to/context.md
+      - Tenants: how-to/tenants.md
+      - Pass a request id: how-to/context.md
       - Pass secrets: how-to/secrets.md
       - Stream a job's output: how-to/output.md
       - Write a flow: how-to/flows.md

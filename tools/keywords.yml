@@ -6,8 +6,9 @@ how-to/transactions.md: atomic commit rollback outbox same sqlalchemy session dj
 how-to/retries.md: retry exponential backoff jitter failed job attempts dlq requeue too many requests
 how-to/timeouts.md: time limit hang stuck kill job
 how-to/schedules.md: cron crontab beat recurring interval daily later dynamic runtime customer
-how-to/limits.md: throttle concurrency tenant expire
+how-to/limits.md: throttle concurrency expire
 how-to/fairness.md: priority urgent tenant noisy neighbor
+how-to/tenants.md: multitenant multi-tenancy saas organization schema
 how-to/order.md: fifo sequential serial ordering
 how-to/duplicates.md: exactly once idempotent idempotency duplicate deduplicate twice unique debounce queued
 how-to/status.md: job result return value state progress bar

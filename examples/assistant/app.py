@@ -15,7 +15,17 @@ from fastapi import Depends, FastAPI, Header, HTTPException
 from fastapi.responses import FileResponse, StreamingResponse
 from pydantic import BaseModel, Field, SecretStr
 
-from postroom import Schedules, around_consume, around_publish, configure, cron, current_job, job, write_output
+from postroom import (
+    Schedules,
+    around_consume,
+    around_publish,
+    configure,
+    cron,
+    current_job,
+    job,
+    set_tenant,
+    write_output,
+)
 from postroom.errors import DeclarationError, JobFailed, PostroomError
 
 configure(
@@ -98,6 +108,7 @@ def send_digest(tenant: str) -> None:
 
 async def current_tenant(tenant: Literal["acme", "globex"]) -> str:
     """A real application would take the tenant from the user's login."""
+    set_tenant(tenant)
     CONTEXT["tenant"].set(tenant)
     CONTEXT["request"].set(uuid4().hex[:8])
     return tenant
@@ -119,7 +130,7 @@ def page() -> FileResponse:
 @app.post("/{tenant}/questions", status_code=202)
 async def ask(tenant: Tenant, question: Question) -> str:
     answer_id = uuid4().hex
-    await answer.with_options(job_id=f"{tenant}-{answer_id}").aenqueue(tenant, question)
+    await answer.with_options(job_id=answer_id).aenqueue(tenant, question)
     return answer_id
 
 
@@ -129,8 +140,8 @@ async def read_answer(
 ) -> StreamingResponse:
     async def events() -> AsyncIterator[str]:
         try:
-            # The id contains the tenant, so nobody reads another tenant's answer.
-            async for chunk in answer.output(f"{tenant}-{answer_id}", after=last_event_id):
+            # The id belongs to the tenant, so nobody reads another tenant's answer.
+            async for chunk in answer.output(answer_id, after=last_event_id):
                 yield f"id: {chunk.position}\nevent: {chunk.kind}\ndata: {json.dumps(chunk.value)}\n\n"
             ending = "done"
         except JobFailed as error:
@@ -144,7 +155,7 @@ async def read_answer(
 
 @app.get("/{tenant}/digest")
 async def read_digest(tenant: Tenant) -> dict[str, Any] | None:
-    schedule = await schedules.aget(f"digest-{tenant}")
+    schedule = await schedules.aget("digest")
     return schedule and {"every": schedule.every, "next": schedule.next}
 
 
@@ -152,11 +163,11 @@ async def read_digest(tenant: Tenant) -> dict[str, Any] | None:
 async def set_digest(tenant: Tenant, digest: Digest) -> None:
     daily = cron(f"0 {digest.hour} * * *", timezone=digest.timezone)
     try:
-        await schedules.aset(f"digest-{tenant}", send_digest, {"tenant": tenant}, every=daily)
+        await schedules.aset("digest", send_digest, {"tenant": tenant}, every=daily)
     except DeclarationError as error:
         raise HTTPException(422, "unknown time zone") from error
 
 
 @app.delete("/{tenant}/digest", status_code=202)
 async def delete_digest(tenant: Tenant) -> None:
-    await schedules.adelete(f"digest-{tenant}")
+    await schedules.adelete("digest")

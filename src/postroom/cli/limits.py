@@ -28,7 +28,7 @@ DEFAULT_COUNT = 50
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", help="the queue")
-    parser.add_argument("--key", metavar="K", help="show or change only this key, such as a tenant's id")
+    parser.add_argument("--key", metavar="K", help="show or change only this key, such as a customer's id")
     parser.add_argument("--limit", metavar="N", help="how many jobs of the key may run at a time, or default")
     parser.add_argument("--rate", metavar="R", help="how often a job of the key may start, such as 100/m, or default")
     parser.add_argument("--total-limit", metavar="N", help="like --limit, for the whole queue")

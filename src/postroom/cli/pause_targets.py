@@ -14,7 +14,7 @@ from .verbs import typed
 def add_target(parser: Any, all_help: str) -> None:
     parser.add_argument("name", metavar="Q", nargs="?", help="the queue, or a group of the application")
     parser.add_argument("--all", action="store_true", help=all_help)
-    parser.add_argument("--key", metavar="K", help="only this key of the queue, such as a tenant's id")
+    parser.add_argument("--key", metavar="K", help="only this key of the queue, such as a customer's id")
     add_reason(parser)
 
 

@@ -132,9 +132,9 @@ class Enqueuer[**P]:
             hard_timeout: The run time after which the job's process is killed, within a second unless Celery's tasks
                 run there too. If ``timeout`` is not given, it is the same.
             job_id: 1 to 128 printable characters, by default a new ULID. Pass your own to enqueue the same job again
-                after ``PublishUnknown``. On a shared queue, ``@`` and the job's name are appended, and count towards
-                the length. The id is an idempotency key for flows and with ``once=True``; other jobs run duplicates
-                too.
+                after ``PublishUnknown``. The tenant is appended, and on a shared queue ``@`` and the job's name. Both
+                count towards the length. The id is an idempotency key for flows and with ``once=True``;
+                other jobs run duplicates too.
             replace: Reschedules the job with this ``job_id``: the new job takes its place unless it has started, and
                 runs even if that id has succeeded with ``once=True``. Not for a flow.
             name: The kind of job, which logs, commands, the dashboard and metrics show. Use a few fixed names of up
