@@ -151,6 +151,9 @@ class _Inbox(SQLInbox):
     def start(self) -> None:
         pass
 
+    def _find_prefix(self) -> str:
+        return ""
+
     def _in_transaction[T](self, function: Callable[[Any], T]) -> T:
         with self._simulated_database.atomic():
             return function(self._simulated_database.execute)

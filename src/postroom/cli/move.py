@@ -2,7 +2,8 @@
 
 Without Q, queues that the application does not declare may be left behind on RabbitMQ and in Celery's broker.
 
-The checkpoints of flows, stored results, pauses and changed limits move too. A request becomes a normal job.
+The checkpoints of flows, stored results, pauses and changed limits move too. So do another namespace's records of
+once=True and its jobs in the outbox. A request becomes a normal job.
 
 Stop the workers of the other broker first. You can interrupt the command and run it again: no job is lost, and up to
 500 may be duplicated, with the same id.

@@ -1,19 +1,18 @@
 """The inbox on Django's connections and transactions."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
-from django.db.backends.base.base import BaseDatabaseWrapper
 
-from postroom.base.databases.connections import row_count
 from postroom.base.databases.dialect import NOW, Dialect
-from postroom.base.databases.tables import INBOX
+from postroom.base.databases.tables import INBOX, RESULTS
 from postroom.base.text.shell import shell_command
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
+
+from .results import DjangoResults, execute
 
 
 class DjangoInbox(SQLInbox):
@@ -41,6 +40,7 @@ class DjangoInbox(SQLInbox):
                 "would never be committed; use another alias"
             )
         super().__init__(queue, f"database {self._alias!r}", Dialect(database.vendor, error=Error))
+        self._has_results = True
 
     def start(self) -> None:
         database = connections[self._alias]
@@ -48,7 +48,9 @@ class DjangoInbox(SQLInbox):
         try:
             with database.cursor() as cursor:
                 up_to_date = False
-                if INBOX in database.introspection.table_names(cursor):
+                tables = database.introspection.table_names(cursor)
+                self._has_results = RESULTS in tables
+                if INBOX in tables:
                     columns = database.introspection.get_table_description(cursor, INBOX)
                     up_to_date = any(column.name == "run" for column in columns)  # The second migration adds it.
             if idle:  # this thread may never consume
@@ -64,6 +66,10 @@ class DjangoInbox(SQLInbox):
                 f"{INBOX}: run {shell_command(t'manage.py migrate --database {self._alias}')}"
             )
 
+    def _find_prefix(self) -> str:
+        # Routers may allow a database only the inbox. It then has no record of namespaces.
+        return DjangoResults(self._alias).prefix() if self._has_results else ""
+
     def _in_transaction[T](self, act: Callable[[Execute], T]) -> T:
         with transaction.atomic(self._alias):
             return act(partial(execute, connections[self._alias]))
@@ -78,10 +84,3 @@ class DjangoInbox(SQLInbox):
             "only be: its function caught a database error, or called set_rollback(True). Put what may fail "
             "into an atomic() of its own, and raise where nothing is to be written"
         )
-
-
-def execute(database: BaseDatabaseWrapper, statement: str, values: Sequence[Any], changes: bool) -> Any:
-    """Runs a statement. Returns the number of rows if it ``changes`` some, and otherwise the rows."""
-    with database.cursor() as cursor:
-        cursor.execute(statement, values)
-        return row_count(cursor) if changes else cursor.fetchall()

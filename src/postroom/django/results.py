@@ -1,32 +1,41 @@
 """The table ``results`` in the project's database: for ``Run.once``, and on RabbitMQ for all checkpoints of flows."""
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
+from postroom.base.databases.connections import row_count
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import RESULTS
 from postroom.base.system import threads
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.results.application_table import translate_statement
+from postroom.extensions.results.application_table import ApplicationTable, translate_statement
 
 from .closing import close_or_warn
-from .inbox import execute
 from .migrating import advise_on_missing_table
 from .routing import postroom_database
 
 
-class DjangoResults:
-    """Implements ``brokers.base.ResultsTable``. Statements join an open transaction, and then raise Django's
-    errors."""
+class DjangoResults(ApplicationTable):
+    """Its statements join an open transaction, and then raise Django's errors."""
 
     def __init__(self, using: str | None) -> None:
         self._alias = using or DEFAULT_DB_ALIAS
         if using is None and connections[DEFAULT_DB_ALIAS].vendor == "unknown":  # Routers may leave it empty.
             self._alias = postroom_database()
 
-    def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+    def _identify_database(self) -> Hashable:
+        return self._alias, connections[self._alias].settings_dict["NAME"]
+
+    def _vendor(self) -> str:
+        return connections[self._alias].vendor
+
+    def _is_in_transaction(self) -> bool:
+        return not connections[self._alias].autocommit
+
+    def _execute(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         database = connections[self._alias]
         try:
             return execute(database, translate_statement(database.vendor, statement), values, changes=changes)
@@ -45,3 +54,10 @@ class DjangoResults:
         finally:
             if threads.is_service_thread():  # no event cleans up on a thread of Postroom's own
                 close_or_warn(self._alias, database.close)
+
+
+def execute(database: BaseDatabaseWrapper, statement: str, values: Sequence[Any], changes: bool) -> Any:
+    """Runs a statement. Returns the number of rows if it ``changes`` some, and otherwise the rows."""
+    with database.cursor() as cursor:
+        cursor.execute(statement, values)
+        return row_count(cursor) if changes else cursor.fetchall()

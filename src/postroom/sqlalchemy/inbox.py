@@ -20,6 +20,7 @@ from postroom.extensions.inbox.inbox import SQLInbox
 from . import bare_connections, held_operations
 from .binding import Binding
 from .internals import in_greenlet
+from .results import SQLAlchemyResults
 from .sessions import candidates, joining, use_of
 from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
 from .statements import connected, execute, make_tables, source_of
@@ -89,6 +90,7 @@ class SQLAlchemyInbox(SQLInbox):
 
         uses = candidates(self._binding)
         if uses:
+            self._update_stored_name()
             if current().test_relay is not None:  # ``start`` has not created the tables
                 connected(source_of(self._binding), bool)
             name = f"the record that cancels job {event_id} of queue {self._named!r}"
@@ -99,6 +101,9 @@ class SQLAlchemyInbox(SQLInbox):
                 ),
             )
         return bool(uses)
+
+    def _find_prefix(self) -> str:
+        return SQLAlchemyResults(self._binding).prefix()
 
     def _in_transaction[T](self, act: Callable[[Execute], T]) -> T:
         is_connected = False

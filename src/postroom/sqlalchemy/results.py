@@ -1,27 +1,36 @@
 """The table ``results`` in the bound database: for ``Run.once``, and on RabbitMQ for all checkpoints of flows."""
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any
 
 from sqlalchemy import Connection, exc
 
 from postroom.base.databases.dialect import Dialect, vendor_of
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.results.application_table import translate_statement
+from postroom.extensions.results.application_table import ApplicationTable, translate_statement
 
 from .binding import Binding
 from .shared_transaction import current_transaction
 from .statements import committed, execute, make_tables, source_of
 
 
-class SQLAlchemyResults:
-    """Implements ``brokers.base.ResultsTable``. Statements join the transaction of ``once``, and then raise
-    SQLAlchemy's errors. They never join a transaction of the application's own sessions."""
+class SQLAlchemyResults(ApplicationTable):
+    """Its statements join the transaction of ``once``, and then raise SQLAlchemy's errors. They never join a
+    transaction of the application's own sessions."""
 
     def __init__(self, binding: Binding) -> None:
         self._binding = binding
 
-    def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+    def _identify_database(self) -> Hashable:
+        return self._binding.url
+
+    def _vendor(self) -> str:
+        return vendor_of(self._binding.url.get_backend_name())
+
+    def _is_in_transaction(self) -> bool:
+        return current_transaction() is not None
+
+    def _execute(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         source = source_of(self._binding)
         shared = current_transaction()
         vendor = vendor_of(source.dialect.name)
@@ -41,5 +50,7 @@ class SQLAlchemyResults:
                 return committed(source, run)
         except exc.DataError as error:  # it would be refused again
             raise PostroomError(f"the application's database cannot store this: {error.orig}") from error
-        except (exc.DBAPIError, exc.TimeoutError, OSError) as error:  # asyncpg raises the last if it cannot connect
+        except exc.TimeoutError as error:
+            raise BrokerError(f"the application's database has no free connection: {error}") from error
+        except (exc.DBAPIError, OSError) as error:  # asyncpg raises the last if it cannot connect
             raise BrokerError(f"the application's database: {getattr(error, 'orig', error)}") from error

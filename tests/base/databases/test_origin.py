@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from testbed.postgres import Postgres
+from testbed.rabbit import RabbitNode
 from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.forked import Process
@@ -237,16 +238,22 @@ bind(sqlalchemy.orm.sessionmaker(sqlalchemy.create_engine(url)))
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
+@pytest.mark.parametrize("is_first_namespace", [True, False])
 def test_schedules_in_the_applications_database_are_held_back(
-    new_site: NewSite, local: Project, rabbit_vhost: str
+    new_site: NewSite, local: Project, rabbit_node: RabbitNode, postgres_server: Postgres, is_first_namespace: bool
 ) -> None:
     (local.folder / "shop" / "__init__.py").write_text(
         JOBS.replace('configure(outbox="shop:connect")', WITH_SQLALCHEMY)
     )
-    production = new_site(broker=rabbit_vhost, POSTROOM_NAMESPACE="production")
+    production = new_site(broker=rabbit_node.add_vhost(f"production-{is_first_namespace}"))
+    if not is_first_namespace:
+        production.python("schedules.list()")  # This creates the tables.
+        first = "'namespaces.stream', 'first', '', 0, 2, 'another', 'null', 0"
+        columns = "queue, event, step, item, state, source, body, at"
+        postgres_server.execute(f"INSERT INTO postroom_results ({columns}) VALUES ({first})", production.database)
     production.python('schedules.set("monthly", charge, {"what": "old schedule"}, every="1s")')
     production.run_until("old schedule")
-    staging = new_site(copy_of=production, broker=rabbit_vhost, POSTROOM_NAMESPACE="staging")
+    staging = new_site(copy_of=production, broker=rabbit_node.add_vhost(f"staging-{is_first_namespace}"))
     with staging.worker() as worker:
         eventually(lambda: "are held back" in worker.written()[1], worker)
         staging.python('schedules.set("own", charge, {"what": "new schedule"}, every="2s")')

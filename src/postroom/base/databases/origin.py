@@ -18,6 +18,7 @@ from msgspec import Struct
 from postroom.base.wire.reserved_names import HELD_BACK_STEP, PENDING_SCHEDULES, SCHEDULES
 from postroom.base.wire.stream import STREAM_SUFFIX
 
+from .namespaces import without_prefix_sql
 from .tables import HEARTBEAT_TIMEOUT, OUTBOX, RELAY, RESULTS
 
 Execute = Callable[[str], Sequence[Any]]
@@ -180,12 +181,13 @@ ON CONFLICT DO NOTHING RETURNING queue, event""",  # noqa: S608
         "schedules",
         table,
         take=f"""UPDATE {table} own SET state = 102 FROM {table} held
-WHERE held.queue = {_text(SCHEDULES)} AND held.state IN (100, 101) AND {is_unchanged}
+WHERE {without_prefix_sql("held.queue")} = {_text(SCHEDULES)} AND held.state IN (100, 101) AND {is_unchanged}
 RETURNING held.queue, held.event, held.source, held.state""",  # noqa: S608
         adopt=f"UPDATE {table} own SET state = held.state FROM held WHERE {is_unchanged}",  # noqa: S608
         discard=f"DELETE FROM {table} own USING held WHERE {is_unchanged}",  # noqa: S608
     )
-    changes = removed_rows("changes of schedules", table, _COLUMNS, "at", f"queue = {_text(PENDING_SCHEDULES)}")
+    is_pending = f"{without_prefix_sql('queue')} = {_text(PENDING_SCHEDULES)}"
+    changes = removed_rows("changes of schedules", table, _COLUMNS, "at", is_pending)
     return flows, schedules, changes
 
 

@@ -23,11 +23,11 @@ from postroom.base.system.windows import register_at_fork
 from postroom.base.text.shell import shell_command
 from postroom.brokers.mounts import find_location_problem
 from postroom.brokers.sqlite.sidecar_files import share
-from postroom.core.runtime.runtime import setting
+from postroom.core.runtime.runtime import current, setting
 from postroom.errors import OutboxError
 
 from .heartbeat_files import HeartbeatFiles
-from .rows import OutboxRow, own_rows_since, row
+from .rows import LABEL_START, OutboxRow, namespace_label, own_rows_since, row
 
 DELETE_TIMEOUT = 60.0
 """Seconds for which the deletion of published rows waits for other transactions on SQLite."""
@@ -41,6 +41,8 @@ SUFFIX = "-postroom-lock"
 """Appended to the path of an SQLite database to name its lock file."""
 
 HEARTBEAT_INTERVAL = 5.0
+
+TAKE_OVER_PAGE_SIZE = 500
 
 MAX_WINDOW_BYTES = 16 << 20
 """No further row is read once the bodies in a window have this size."""
@@ -219,20 +221,23 @@ class OutboxDatabase:
 
     def oldest(self, queue: str, limit: int) -> list[OutboxRow]:
         """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
-        ``MAX_WINDOW_BYTES``. It leaves out those that a living process holds."""
+        ``MAX_WINDOW_BYTES``. It leaves out those of other namespaces, and those that a living process holds."""
         mark = self.dialect.mark
+        is_own, labels = self._select_namespace()
+        of_queue = f"queue = {mark} AND {is_own}"
         # The first query finds the last row of the window. "earlier" is the total size of the rows before a row.
-        sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE queue = {mark} ORDER BY id LIMIT {limit}"  # noqa: S608
+        sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE {of_queue} ORDER BY id LIMIT {limit}"  # noqa: S608
         sums = f"SELECT id, SUM(size) OVER (ORDER BY id) - size AS earlier FROM ({sizes}) AS sizes"  # noqa: S608
-        ((last,),) = self.do(f"SELECT MAX(id) FROM ({sums}) AS sums WHERE earlier < {MAX_WINDOW_BYTES}", [queue])  # noqa: S608
+        last_of_window = f"SELECT MAX(id) FROM ({sums}) AS sums WHERE earlier < {MAX_WINDOW_BYTES}"  # noqa: S608
+        ((last,),) = self.do(last_of_window, [queue, *labels])
         if last is None:
             return []
         # A row gets its id at the insert but becomes visible at the commit, so a lower id may still appear. It is
         # then from another session, because the rows of one session appear in order.
         rows = self.do(
             f"SELECT id, queue, published, meta, body FROM {OUTBOX} "  # noqa: S608
-            f"WHERE queue = {mark} AND id <= {mark} ORDER BY id LIMIT {limit}",
-            [queue, last],
+            f"WHERE {of_queue} AND id <= {mark} ORDER BY id LIMIT {limit}",
+            [queue, *labels, last],
         )
         is_alive = cache(self._is_alive)
 
@@ -243,11 +248,31 @@ class OutboxDatabase:
         return [candidate for candidate in map(row, rows) if not (candidate.meta.holder and is_held(candidate))]
 
     def rows_after(self, number: int, limit: int) -> list[OutboxRow]:
-        """Returns up to ``limit`` rows of all queues whose id is above ``number``, in order."""
+        """Returns up to ``limit`` rows of this namespace whose id is above ``number``, in order."""
+        is_own, labels = self._select_namespace()
         columns = f"SELECT id, queue, published, meta, body FROM {OUTBOX}"  # noqa: S608
-        return list(
-            map(row, self.do(f"{columns} WHERE id > {self.dialect.mark} ORDER BY id LIMIT {limit}", [number]))
-        )
+        statement = f"{columns} WHERE id > {self.dialect.mark} AND {is_own} ORDER BY id LIMIT {limit}"
+        return list(map(row, self.do(statement, [number, *labels])))
+
+    def take_over(self, namespace: str, queue: str) -> None:
+        """Gives the queue's rows of another namespace to that of this process."""
+        mark = self.dialect.mark
+        old_label = namespace_label(namespace)
+        new_label = namespace_label(current().namespace())
+        is_old = f"queue = {mark} AND substr(meta, 1, {len(old_label)}) = {mark}"
+        # A relay may publish each row at once, so they change in their order.
+        select = f"SELECT id, meta FROM {OUTBOX} WHERE {is_old} ORDER BY id LIMIT {TAKE_OVER_PAGE_SIZE}"  # noqa: S608
+        while rows := self.do(select, [queue, old_label]):
+            for number, meta in rows:
+                new_meta = new_label + bytes(meta).removeprefix(old_label)
+                self.do(f"UPDATE {OUTBOX} SET meta = {mark} WHERE id = {mark}", [new_meta, number])  # noqa: S608
+
+    def _select_namespace(self) -> tuple[str, list[bytes]]:
+        """Returns a condition and its values for the rows that this process's namespace publishes."""
+        mark = self.dialect.mark
+        label = namespace_label(current().namespace())
+        condition = f"(substr(meta, 1, {len(label)}) = {mark} OR substr(meta, 1, {len(LABEL_START)}) <> {mark})"
+        return condition, [label, LABEL_START]
 
     def delete(self, numbers: Sequence[int]) -> None:
         """Deletes the rows with these ids, which have been published."""

@@ -32,7 +32,7 @@ from postroom.base.system import suites
 from postroom.base.system.application_folder import folder_of_app, folder_of_module, folder_of_settings
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.libraries import is_library
-from postroom.base.url import in_namespace, validate_namespace
+from postroom.base.url import in_namespace, namespace_of, validate_namespace
 from postroom.errors import NAME_THE_URL, SettingsError, did_you_mean
 
 from . import parent
@@ -230,6 +230,14 @@ class Configuration:
         the settings that say where the broker or the history is. Raises SettingsError."""
         value, source = self._checked(name)
         return getattr(_DEFAULTS, name) if value is None else _parsed(name, value, source)
+
+    def namespace(self) -> str:
+        """Returns the namespace, from the broker's URL or else from the setting. Raises SettingsError."""
+        url, _ = self._broker()
+        if "namespace=" in url and (namespace := namespace_of(url)):
+            return namespace
+        value, source = self._checked("namespace")
+        return validate_namespace("" if value is None else value, source)
 
     def history_options(self) -> HistoryOptions:
         """Returns the settings of the history without the cost of reading the others. Raises SettingsError."""

@@ -75,6 +75,7 @@ class Runtime:
         self._brokers: dict[int, tuple[Broker, float]] = {}  # by the version of the configuration
         self._without_transactions = -1  # the version for which ``transactions`` has found none
         self._outbox_checked = -1  # the version for which ``check_outbox`` has passed
+        self._namespace = -1, ""  # with the version for which it was read
         self._last_change = 0.0
 
     @property
@@ -92,6 +93,13 @@ class Runtime:
             test_relay=self.test_relay,
             workers=self.workers,
         )
+
+    def namespace(self) -> str:
+        """Returns the namespace of this process, which is empty by default. Raises SettingsError."""
+        version, namespace = self._namespace
+        if version != self.configuration.version:
+            version, namespace = self._namespace = self.configuration.version, self.configuration.namespace()
+        return namespace
 
     def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
         """Returns the broker, and the seconds that a publish may take. Raises SettingsError, and NotPublished if the

@@ -24,10 +24,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from postroom.base.databases.dialect import NOW, Dialect, error_code
+from postroom.base.databases.namespaces import add_prefix
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.headers import SUPERSEDES
 from postroom.base.wire.message import Message
 from postroom.base.wire.tenants import split_id
+from postroom.errors import BrokerError
 
 from .cleanup import Execute
 
@@ -112,7 +114,7 @@ class SQLInbox(ABC):
 
     def __init__(self, queue: str, database: str, dialect: Dialect) -> None:
         self._named = queue  # the name for messages; ``_queue`` is its stored form
-        self._queue = key(queue, _PLAIN_QUEUE)
+        self._queue = queue_key(queue)
         self._database = database
         self._dialect = dialect
         self._take_over = _TAKE_OVER.format(NOW[dialect.vendor])
@@ -121,6 +123,10 @@ class SQLInbox(ABC):
     @abstractmethod
     def start(self) -> None:
         """Raises PostroomError if the table is missing, or the database cannot be reached."""
+
+    @abstractmethod
+    def _find_prefix(self) -> str:
+        """Returns the prefix of this namespace's queues in the database, as ``ApplicationTable.prefix`` does."""
 
     @abstractmethod
     def _in_transaction[T](self, act: Callable[[Execute], T]) -> T:
@@ -154,7 +160,15 @@ class SQLInbox(ABC):
     ) -> Any:
         return self._recording(_CANCELLATION, [_Claim(event_id, requested_at, supersedes)], do)
 
+    def _update_stored_name(self) -> None:
+        """Puts the prefix of the namespace into ``_queue``. Call it before a transaction begins."""
+        self._queue = add_prefix(self._find_prefix(), queue_key(self._named))
+
     def _recording(self, prefix: str, claims: Sequence[_Claim], do: Callable[[list[int]], Any]) -> Any:
+        try:
+            self._update_stored_name()
+        except BrokerError as error:
+            raise Retry(str(error), after=random.uniform(0.1, 1.0)) from error
         ids = [claim.id for claim in claims]
         begun = False
 
@@ -314,6 +328,11 @@ class SQLInbox(ABC):
             self._database,
             seconds,
         )
+
+
+def queue_key(queue: str) -> str:
+    """Returns the stored form of a queue's name, without the prefix of a namespace."""
+    return key(queue, _PLAIN_QUEUE)
 
 
 def key(text: str, plain: re.Pattern[str]) -> str:

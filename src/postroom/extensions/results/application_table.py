@@ -1,11 +1,92 @@
-"""Adapts statements to the application's database, where the table has another name and may be on MariaDB."""
+"""Adapts statements to the application's database, where the table has another name, may be on MariaDB, and may have
+the rows of several namespaces."""
 
-from functools import cache
-from typing import Final
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Sequence
+from functools import cache, lru_cache
+from typing import Any, Final
 
+from postroom.base.databases.namespaces import add_prefix, has_prefix_sql
 from postroom.base.databases.tables import RESULTS
+from postroom.errors import BrokerError
+from postroom.extend import current
+
+from .namespaces import find_prefix, join
+from .results import OF_NAMESPACE
 
 _IGNORE_CONFLICTS: Final = "ON CONFLICT DO NOTHING"
+_QUEUE_PLACEHOLDERS: Final = re.compile(
+    r"""\bqueue\ =\ %s
+    | \bqueue\ IN\ \(%s(?:,\ %s)*\)
+    | \(queue,[^)]*\)\ (?:VALUES\ \(|SELECT\ |>\ \()%s  # the first column of an insert or a comparison
+    | \),\ \(%s  # the first column of a further inserted row
+    """,
+    re.VERBOSE,
+)
+"""The forms in which a statement may take the name of a queue."""
+
+_prefixes: dict[tuple[Hashable, str], str] = {}
+"""The prefixes of the namespaces that are known to be recorded, by database and namespace."""
+
+
+class ApplicationTable(ABC):
+    """Implements ``brokers.base.ResultsTable`` for the namespace of this process. Callers pass and get plain names of
+    queues. A subclass supplies the connections of a framework."""
+
+    def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+        positions = _find_queue_positions(statement)
+        if not positions:
+            return self._execute(statement, values, changes)
+        prefix = self.prefix()
+        if OF_NAMESPACE in statement:
+            statement = statement.replace(OF_NAMESPACE, f"AND {has_prefix_sql(prefix)}")
+        if not prefix:
+            return self._execute(statement, values, changes)
+        stored_values = list(values)
+        for position in positions:
+            stored_values[position] = add_prefix(prefix, values[position])
+        result = self._execute(statement, stored_values, changes)
+        if statement.lstrip().startswith("SELECT queue,"):
+            known_queues = [*current().registry.queues, *(values[position] for position in positions)]
+            names = {add_prefix(prefix, queue): queue for queue in known_queues}  # A long name is stored shortened.
+            return [(names.get(queue, queue.removeprefix(prefix)), *columns) for queue, *columns in result]
+        return result
+
+    def prefix(self) -> str:
+        """Returns the prefix of this namespace's queues in the database. A worker records its namespace there, and
+        any other process only reads. Once the record is found, this sends no more queries."""
+        runtime = current()
+        if runtime.test_relay is not None:
+            return ""
+        namespace = runtime.namespace()
+        cache_key = self._identify_database(), namespace
+        if cache_key in _prefixes:
+            return _prefixes[cache_key]
+        prefix, is_recorded = find_prefix(self._execute, namespace)
+        if runtime.runs_jobs and not is_recorded:
+            join(self._execute, self._vendor(), namespace)
+            prefix, is_recorded = find_prefix(self._execute, namespace)
+            if not is_recorded:
+                raise BrokerError("another worker has begun to use the database during this transaction")
+        may_be_rolled_back = runtime.runs_jobs and self._is_in_transaction()
+        if is_recorded and not may_be_rolled_back:
+            _prefixes[cache_key] = prefix
+        return prefix
+
+    @abstractmethod
+    def _execute(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+        """Runs a statement with the stored names of queues, after ``translate_statement``."""
+
+    @abstractmethod
+    def _identify_database(self) -> Hashable: ...
+
+    @abstractmethod
+    def _vendor(self) -> str: ...
+
+    @abstractmethod
+    def _is_in_transaction(self) -> bool:
+        """Returns whether a statement would join an open transaction."""
 
 
 @cache
@@ -16,3 +97,12 @@ def translate_statement(vendor: str, statement: str) -> str:
     if vendor == "mysql" and _IGNORE_CONFLICTS in statement:
         statement = statement.replace(_IGNORE_CONFLICTS, "").replace("INSERT", "INSERT IGNORE", 1)
     return statement
+
+
+@lru_cache(1000)
+def _find_queue_positions(statement: str) -> tuple[int, ...]:
+    """Returns the positions of those of a statement's values that are names of queues."""
+    positions: list[int] = []
+    for match in _QUEUE_PLACEHOLDERS.finditer(statement):
+        positions += range(statement.count("%s", 0, match.start()), statement.count("%s", 0, match.end()))
+    return tuple(positions)

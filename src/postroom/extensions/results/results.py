@@ -32,6 +32,8 @@ OUTPUT: Final = "!|"
 NO_OUTPUT: Final = f"substr(step, 1, {len(OUTPUT)}) <> '{OUTPUT}'"
 COLUMNS: Final = "step, item, state, source, body, at"
 OF_EVENT: Final = "queue = %s AND event = %s"
+OF_NAMESPACE: Final = "/* of this namespace */"
+"""Ends a condition that spans queues. In the application's database, it leaves out the rows of other namespaces."""
 # With ``step = ''``, PostgreSQL may choose the partial index of flows, and read all flows of the queue to find one.
 IS_OWN: Final = "step <= '' AND item = 0"
 OWN: Final = f"{OF_EVENT} AND {IS_OWN}"

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.databases.namespaces import FIRST, NAMESPACES, make_prefix
 from postroom.base.databases.tables import RESULTS
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import PENDING_SCHEDULES, SCHEDULES
@@ -177,18 +178,19 @@ def add_pending(transaction: Transaction, table: str, name: str, message: Messag
         for statement in transaction.dialect.create_statements([RESULTS]):
             transaction.execute(statement, ())
     # ``source`` has the exact time, because a server may round ``at`` when it sends it.
-    values = (
-        PENDING_SCHEDULES,
-        name,
-        message.id,
-        0,
-        _NO_STATE,
-        repr(message.published),
-        message.body,
-        message.published,
-    )
-    placeholders = ", ".join([transaction.dialect.mark] * len(values))
-    transaction.execute(f"INSERT INTO {table} ({_COLUMNS}) VALUES ({placeholders}, NULL)", values)  # noqa: S608
+    columns = name, message.id, 0, _NO_STATE, repr(message.published), message.body, message.published
+    mark = transaction.dialect.mark
+    placeholders = ", ".join([mark] * len(columns))
+    insert = f"INSERT INTO {table} ({_COLUMNS})"
+    if table != RESULTS:
+        transaction.execute(f"{insert} VALUES ({mark}, {placeholders}, NULL)", (PENDING_SCHEDULES, *columns))
+        return
+    # A ``Transaction`` returns no rows, so the statement itself finds out whether this namespace has a prefix.
+    namespace = current().namespace()
+    first = f"SELECT 1 FROM {table} WHERE queue = '{NAMESPACES}' AND event = '{FIRST}'"  # noqa: S608
+    queue = f"CASE WHEN EXISTS ({first} AND source <> {mark}) THEN {mark} ELSE {mark} END"
+    names = make_prefix(namespace) + PENDING_SCHEDULES, PENDING_SCHEDULES
+    transaction.execute(f"{insert} SELECT {queue}, {placeholders}, NULL", (namespace, *names, *columns))
 
 
 def _make_like_pattern(text: str) -> str:

@@ -9,14 +9,15 @@ from postroom.base.text.matching import Value
 from postroom.extend import ResultsTable
 
 from .kinds import RowKind, classify_row
-from .results import READ, ResultRow
+from .results import OF_NAMESPACE, READ, ResultRow
 from .states import NOT_ENDED
 
 PAGE_SIZE: Final = 500
 
 _NEXT_PAGE: Final = f"""
 SELECT queue, event, step, item, state, source, body, at FROM results
-WHERE (queue, event, step, item) > (%s, %s, %s, %s) ORDER BY queue, event, step, item LIMIT {PAGE_SIZE}
+WHERE (queue, event, step, item) > (%s, %s, %s, %s) {OF_NAMESPACE}
+ORDER BY queue, event, step, item LIMIT {PAGE_SIZE}
 """  # noqa: S608
 
 

@@ -18,6 +18,7 @@ from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.extensions.results.outcomes import stores_outcomes
 from postroom.extensions.results.results import find_results, require_results
+from postroom.operate.events.move_namespace import move_stored_rows
 from postroom.operate.limits import PAGE_SIZE, paused_keys
 from postroom.operate.queue_names import known_queues
 
@@ -65,8 +66,10 @@ def move_events(
         try:
             figures = source.figures(name)
         except MissingQueue:
+            move_stored_rows(source.url, name)  # Its first jobs may still be in the outbox.
             continue
         _wait_for_consumers(source, name, figures)
+        move_stored_rows(source.url, name)
         summary = MovedEvents(name, results=_move_results(source, target, name))
 
         def receive(messages: list[Message], delay: float, dead: bool, summary: MovedEvents = summary) -> None:

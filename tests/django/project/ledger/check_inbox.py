@@ -34,7 +34,8 @@ from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.django.connections import FreshConnections
-from postroom.django.inbox import DjangoInbox, execute
+from postroom.django.inbox import DjangoInbox
+from postroom.django.results import execute
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.inbox.cleanup import delete_old_ids
 from postroom.extensions.results.results import Results
