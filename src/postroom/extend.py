@@ -9,6 +9,7 @@ To attach to the core
     ``PlannedSchedule``. A ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired.
     An erasure has a ``Stage``, and names its jobs by ``job_key``, whose queue may be ``DJANGO_TASKS``.
     ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
+    ``load_context`` may raise ``ContextGone``, and ``await_in_event_context`` applies what it has loaded to a task.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``settings_without_broker`` is for code that must work without one, and ``setting`` reads just one.
@@ -161,9 +162,11 @@ lazy from postroom.core.runtime.attempt import (
 lazy from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
 lazy from postroom.core.runtime.ending import Cause, Ending, Interest
 lazy from postroom.core.runtime.erasure import Erasure, Stage
+lazy from postroom.core.runtime.event_context import await_in_event_context
 lazy from postroom.core.runtime.extension import (
     CancelRequest,
     Chore,
+    ContextGone,
     Extension,
     Handler,
     PlannedSchedule,

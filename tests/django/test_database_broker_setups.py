@@ -226,6 +226,7 @@ from django_tenants.utils import schema_context
 call_command("makemigrations", "clients", verbosity=0)
 call_command("migrate_schemas", "--shared", verbosity=0)
 Client(schema_name="first").save(verbosity=0)
+Client(schema_name="second").save(verbosity=0)
 call_command("migrate_schemas", verbosity=0, skip_checks=False)
 with schema_context("first"):
     call_command("check")

@@ -14,6 +14,8 @@ from typing import Any
 
 from celery import Task
 
+from postroom.extend import await_in_event_context
+
 _thread = threading.local()
 
 
@@ -38,7 +40,7 @@ def _complete(coroutine: Coroutine[Any, Any, Any]) -> Any:
     if not hasattr(_thread, "loop"):
         _thread.loop = asyncio.new_event_loop()
     interruptible = _InterruptibleCoroutine(coroutine)
-    running = _thread.loop.create_task(interruptible.run())
+    running = _thread.loop.create_task(await_in_event_context(interruptible.run()))
     try:
         while not running.done():
             try:

@@ -30,6 +30,7 @@ from postroom.base.system.application_log import log_to_application
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.states import Outcome
+from postroom.errors import PostroomError
 from postroom.extend import Ending
 
 from .backend import Backend
@@ -64,7 +65,9 @@ def record(app: Celery, ending: Ending, sender: object) -> None:
         return
     call = msgspec.json.decode(message.body, type=TaskMessage)
     task, request = describe(app, call)
-    if ending.is_by_caller:
+    if ending.is_context_gone:
+        _store_without_callbacks(task, request, ending)
+    elif ending.is_by_caller:
         if not has_ended(task, request, states.READY_STATES):
             revoke(task, request, "revoked")
     elif ending.outcome is Outcome.CANCELLED:
@@ -77,6 +80,23 @@ def record(app: Celery, ending: Ending, sender: object) -> None:
         signals.task_unknown.send(sender=sender, message=envelope, exc=error, name=call.task, id=request["id"])
     elif not has_ended(task, request, [states.SUCCESS]):  # after a stored failure, the errbacks may be missing
         fail(task, request, _exception_of(task, h.text(message.headers, h.LAST_ERROR)))
+
+
+def _store_without_callbacks(task: Task, request: dict[str, Any], ending: Ending) -> None:
+    """Stores the final state of a task whose schema is gone. Its errbacks and the receivers of its signals would use
+    the public tables, so they are not called."""
+    context = Context(request)
+    state = states.FAILURE
+    error: Exception = PostroomError(ending.reason)
+    if ending.outcome is Outcome.CANCELLED:
+        state = states.REVOKED
+        error = TaskRevokedError("revoked")
+    try:
+        if not has_ended(task, request):
+            options = {"request": context, "store_result": _stores_errors(task, context)}
+            task.backend.mark_as_failure(context.id, error, call_errbacks=False, state=state, **options)
+    except Exception:  # The table of the result backend may have been in that schema.
+        log.warning("the state of task %s cannot be stored, and its schema is gone", context.id, exc_info=True)
 
 
 def mark_as_revoked(app: Celery, task_id: str) -> None:

@@ -48,6 +48,7 @@ from postroom.extend import ConsumeMiddleware, Handler, StatementScope, Statemen
 
 from . import idle_connections, persistent_connections
 from .closing import close_if_obsolete, close_or_warn
+from .schemas import job_tenant, tenant_alias
 from .uncommitted_writes import IN_TRANSACTION, has_uncommitted_writes, refuse_uncommitted_writes
 from .wrapper_state import WrapperState
 
@@ -277,7 +278,7 @@ class _EventThread:
         task = asyncio.current_task()
         while self._calls and self._calls[0][0].done():  # the thread runs them in order
             del self._calls[:1]
-        tenants: _Tenants = {}
+        tenants = _tenants_of_job()
         for call, calling_task in self._calls[:1]:
             # A task awaits its call. If it has ended, or makes the next one, it was cancelled while it waited.
             if call.running() and calling_task is not None and (calling_task is task or calling_task.done()):
@@ -314,6 +315,11 @@ class _EventThread:
             _idle.append(thread)  # at once, or the next event would start another thread with another connection
         else:
             cleaned.add_done_callback(lambda _: _idle.append(thread))
+
+
+def _tenants_of_job() -> _Tenants:
+    tenant = job_tenant.get()
+    return {} if tenant is None else {tenant_alias(): (tenant, True)}
 
 
 def _begin(tenants: _Tenants) -> _ConnectionUse:

@@ -13,6 +13,7 @@ from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
 
 from .results import DjangoResults, execute
+from .schemas import in_schema
 
 
 class DjangoInbox(SQLInbox):
@@ -46,7 +47,7 @@ class DjangoInbox(SQLInbox):
         database = connections[self._alias]
         idle = database.connection is None
         try:
-            with database.cursor() as cursor:
+            with in_schema(""), database.cursor() as cursor:  # The introspection sees only the selected schema.
                 up_to_date = False
                 tables = database.introspection.table_names(cursor)
                 self._has_results = RESULTS in tables

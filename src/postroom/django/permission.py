@@ -12,10 +12,14 @@ from django.urls import NoReverseMatch, Resolver404, resolve, reverse
 from django.utils.functional import lazy
 from django.utils.module_loading import import_string
 
+from .schemas import has_users_per_tenant, selected_schema
+
 View = Callable[..., HttpResponseBase]
 
 EMAIL_QUEUES: Final = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
 """The email queues. By default nobody sees their payloads, which contain links that reset a password."""
+
+_PAGES_OF_ALL_TENANTS: Final = ("DASHBOARD_VISIBLE_TO", "ERRORS_VISIBLE_TO", "SLOW_QUERIES_VISIBLE_TO")
 
 
 def visible_to(setting: str) -> Callable[[View], View]:
@@ -32,8 +36,11 @@ def visible_to(setting: str) -> Callable[[View], View]:
 
 def may_see(setting: str, user: Any) -> bool:
     """Returns whether the function that this setting names accepts the user. Without the setting, staff and
-    superusers are accepted. A custom user model may lack either attribute."""
+    superusers are accepted. A custom user model may lack either attribute. Those of one tenant of django-tenants are
+    not accepted for a page that shows the data of all."""
     is_privileged = getattr(user, "is_staff", False) or getattr(user, "is_superuser", False)
+    if setting in _PAGES_OF_ALL_TENANTS and selected_schema() and has_users_per_tenant():
+        is_privileged = False
     return allowed(setting, is_privileged, user)
 
 

@@ -12,6 +12,8 @@ from django.db import connections, router
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Model
 
+from postroom.django import toolkit
+
 _inspecting_apps = False
 
 
@@ -23,6 +25,10 @@ class ProcessorConfig(AppConfig):
     An ``apps.py`` must import this module and not the class, because Django expects exactly one AppConfig there."""
 
     default_auto_field = "django.db.models.BigAutoField"
+    is_only_shared = False
+    """Whether the app must not be in the TENANT_APPS of django-tenants: see the system check postroom.E012."""
+    has_rows_of_users = False
+    """Whether its rows belong to whoever has a user's id."""
 
     def __init__(self, app_name: str, app_module: ModuleType | None) -> None:
         if not self.label.startswith("postroom_") and _is_label_taken(self.label, app_name):
@@ -30,8 +36,9 @@ class ProcessorConfig(AppConfig):
         super().__init__(app_name, app_module)
 
     def ready(self) -> None:
-        """Registers the system check, and prefixes table names that clash with the project's."""
+        """Registers the system checks, and prefixes table names that clash with the project's."""
         checks.register(check_names, checks.Tags.database)
+        checks.register(check_users)
         for model in self.get_models():
             table = free_table(model._meta.db_table)
             model._meta.db_table = model._meta.original_attrs["db_table"] = table
@@ -81,6 +88,28 @@ def _is_beside_ours(project_model: type[Model]) -> bool:
         for model in apps.get_models()
         if model.__module__.startswith("postroom.") and model._meta.db_table in (name, f"postroom_{name}")
     )
+
+
+def check_users(**kwargs: Any) -> list[checks.CheckMessage]:
+    """Reports an error for each processor that all tenants of django-tenants share, although each has its own users.
+    This is the system check postroom.E013."""
+    if not toolkit.has_users_per_tenant():
+        return []
+    processors = [config for config in apps.get_app_configs() if isinstance(config, ProcessorConfig)]
+    return [
+        checks.Error(
+            f"Each tenant has its own users, so {config.name} would mix up those who have the same id.",
+            hint=(
+                "Remove the app, or list the app of your user model only in SHARED_APPS."
+                if config.is_only_shared
+                else "Add it to TENANT_APPS, and run migrate_schemas."
+            ),
+            obj="SHARED_APPS",
+            id="postroom.E013",
+        )
+        for config in processors
+        if config.has_rows_of_users and not toolkit.is_per_tenant(config.label)
+    ]
 
 
 def check_names(databases: Sequence[str] | None = None, **kwargs: Any) -> list[checks.CheckMessage]:

@@ -11,7 +11,7 @@ from typing import ClassVar
 from uuid import uuid4
 
 from postroom import Queue, queue_json_publish
-from postroom.django.toolkit import in_test_environment
+from postroom.django.toolkit import in_schema, in_test_environment
 from postroom.errors import BrokerError, WrongPayload
 
 log = logging.getLogger("postroom")
@@ -40,14 +40,15 @@ class BackgroundPublisher[T](ABC):
     def reset(self) -> None:
         """Discards the unsent payloads, the locks and the thread. Subclasses also discard what they have
         collected."""
-        self._unsent: deque[tuple[str, T]] = deque()
+        self._unsent: deque[tuple[str, str, T]] = deque()
         self._publishing = threading.Lock()
         self._starting = threading.RLock()  # a signal handler may collect something while its thread has the lock
         self._thread: threading.Thread | None = None
 
     @abstractmethod
-    def take(self) -> list[T]:
-        """Removes all that was collected, and returns it as payloads."""
+    def take(self) -> list[tuple[str, T]]:
+        """Removes all that was collected, and returns it as payloads. Each comes with the schema of django-tenants in
+        which it is to be stored, or "" for the public one."""
 
     def start(self) -> None:
         """Starts the thread unless it is running. Does nothing in tests, which call ``publish`` instead: a thread
@@ -100,15 +101,16 @@ class BackgroundPublisher[T](ABC):
         with self._publishing:
             self._publish_unsent()
             # Take only once: what is collected meanwhile, perhaps by this publish, waits for the next call.
-            self._unsent.extend((uuid4().hex, payload) for payload in self.take())
+            self._unsent.extend((uuid4().hex, schema, payload) for schema, payload in self.take())
             self._publish_unsent()
 
     def _publish_unsent(self) -> None:
         while self._unsent:
-            event_id, payload = self._unsent[0]
+            event_id, schema, payload = self._unsent[0]
             try:
                 # A retry after PublishUnknown uses the same id, so the event is counted once.
-                queue_json_publish(self.queue, payload, event_id=event_id)
+                with in_schema(schema):
+                    queue_json_publish(self.queue, payload, event_id=event_id)
             except WrongPayload as error:
                 log.error("a job with %s is lost, because its queue does not accept the data: %s", self.what, error)
             self._unsent.popleft()

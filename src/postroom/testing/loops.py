@@ -13,6 +13,7 @@ from typing import Any
 
 from postroom.base.system.threads import call_into_future
 from postroom.core.executor.callers_loop import CallersLoop, cancel_other_tasks
+from postroom.core.runtime.event_context import in_event_context
 from postroom.core.runtime.handler_loop import HandlerLoop, awaiting, current_loop
 from postroom.core.runtime.runtime import current
 
@@ -70,11 +71,15 @@ class DjangoLoop(HandlerLoop):
         """Returns a plain function that runs an async handler on this loop."""
         from asgiref.sync import SyncToAsync, async_to_sync
 
+        async def run(payload: Any) -> Any:
+            with in_event_context():
+                return await handler(payload)
+
         def consume(payload: Any) -> Any:
             # Otherwise async_to_sync would create a loop for each event.
             SyncToAsync.threadlocal.main_event_loop = self.loop
             SyncToAsync.threadlocal.main_event_loop_pid = os.getpid()
-            return async_to_sync(handler)(payload)
+            return async_to_sync(run)(payload)
 
         return consume
 

@@ -125,6 +125,7 @@ class FailedAttempt(Struct):
         steps: The report of the steps, if the event belongs to a flow or to one of its steps.
         outage_seconds: For how long the service has been out, if the handler raised ``Outage``.
         retry_for: Overrides the queue's option, like ``max_attempts``.
+        is_refused: Whether it is buried without a call of its handler, because its context is gone.
     """
 
     kind: FailureKind
@@ -138,6 +139,7 @@ class FailedAttempt(Struct):
     steps: StepReport | None = None
     outage_seconds: float | None = None
     retry_for: float | None = None
+    is_refused: bool = False
 
     @property
     def rule(self) -> RetryRule:
@@ -189,6 +191,8 @@ def after_failure(message: Message, failure: FailedAttempt, options: RetryOption
         headers[h.FAILED_STEP] = failure.step
     if failure.kind is FailureKind.UNDECODABLE:
         return make_burial(headers, f"its payload does not fit the queue: {failure.error}", "", moment)
+    if failure.is_refused:
+        return make_burial(headers, failure.error, "", moment)
     attempts = h.number(headers, h.ATTEMPTS) + 1
     if failure.kind is FailureKind.BURY:
         headers = h.rescheduled(headers, attempts=attempts)

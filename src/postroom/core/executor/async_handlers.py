@@ -15,7 +15,7 @@ from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.statements import StatementScope
 
-from .consume import ItemOrBatch, Opened, begin_part, end_part, items_of, marking_done
+from .consume import ItemOrBatch, Opened, begin_part, by_schema, end_part, items_of, marking_done
 from .protocol import Item
 from .report import OutcomeReport
 from .scoreboard import EVENT_LOOP, RUNNING, Scoreboard
@@ -84,10 +84,11 @@ class HandlerTasks:
         self._end: Future[None] | None = None
 
     def put(self, items: list[Item], slots: int) -> None:
-        """Queues events to be consumed, ``slots`` at a time. For a batch handler they are one batch."""
+        """Queues events to be consumed, ``slots`` at a time. For a batch handler they are one batch for each
+        schema."""
         self._report.slots = slots
         if self._is_batch:
-            self._waiting.append(list(items))
+            self._waiting.extend(by_schema(self._runner, list(items)))
         else:
             self._waiting.extend(items)
         self._loop.call_soon_threadsafe(self._begin)
@@ -174,6 +175,8 @@ class HandlerTasks:
         reply: bytes | None = None
         try:
             slot.arm(item.place)
+            if runner.context_loaders:
+                await runner.load_context_async(item)
             if runner.may_block(item):
                 payload = await runner.open_async(item)
             else:
@@ -213,6 +216,13 @@ class HandlerTasks:
         report = self._report
         runner = self._runner
         report.scoreboard.mark_all([item.place for item in items], RUNNING)
+        try:
+            if runner.context_loaders:
+                slot.arm(items[0].place)
+                await runner.load_context_async(items[0])
+        except BaseException as raised:  # noqa: BLE001 - It is the failure of the whole batch.
+            report.fail(items, _cause(raised, slot.disarm()), slot.started)
+            return
         decoded: list[Opened] = []
         for item in items:
             try:

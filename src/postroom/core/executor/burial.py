@@ -10,9 +10,11 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Cause, Ending, Interest
+from postroom.core.runtime.event_context import call_on_ended
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import broker, current
+from postroom.core.runtime.tenant import state_tenant
 
 from .lifespans import Lifespans
 
@@ -66,10 +68,13 @@ def _call_and_collect_errors(calls: Sequence[Callable[[], None]]) -> list[BaseEx
 
 
 def _call_on_ended(extension: Extension, queue: str, message: Message, cause: Cause) -> None:
-    """Calls ``on_ended`` inside the extensions' ``around_burial``, in a copy of the current context."""
+    """Calls ``on_ended`` inside the extensions' ``around_burial``, for the event's tenant, in a copy of the current
+    context."""
 
     def surrounded() -> None:
+        name = message.headers.get(h.TENANT)
+        state_tenant(name if isinstance(name, str | int) else None)
         with entered([other.around_burial for other in current().extensions.select(Extension.around_burial)]):
-            extension.on_ended(Ending(broker(), queue, message, cause, h.text(message.headers, h.REASON)))
+            call_on_ended(extension, Ending(broker(), queue, message, cause, h.text(message.headers, h.REASON)))
 
     copy_context().run(surrounded)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from postroom.base.masking import job_secrets
+from postroom.base.wire import headers as h
 from postroom.base.wire.event import Event, event_of, listening_to_done
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
@@ -33,6 +34,16 @@ Opened = tuple[Item, Event, Any]
 
 def items_of(work: ItemOrBatch) -> list[Item]:
     return work if isinstance(work, list) else [work]
+
+
+def by_schema(runner: QueueRunner, items: list[Item]) -> list[list[Item]]:
+    """Splits a batch into one for each schema of django-tenants, because a handler runs in only one."""
+    if not runner.context_loaders:
+        return [items]
+    batches: dict[str, list[Item]] = {}
+    for item in items:
+        batches.setdefault(h.text(item.headers, h.TENANT_SCHEMA), []).append(item)
+    return list(batches.values())
 
 
 def consume_one(report: OutcomeReport, item: Item, slot: Slot, idle: bool) -> None:
@@ -63,7 +74,8 @@ def consume_batch(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
     """Consumes a batch on the calling thread, and reports the outcome of each event. A batch that fails is split in
     half and run again, until the failing events are isolated."""
     report.runner.compose()
-    report.runner.context.copy().run(_surrounded, _consume_parts, report, items, slot)
+    for batch in by_schema(report.runner, items):
+        report.runner.context.copy().run(_surrounded, _consume_parts, report, batch, slot)
     slot.vacate()
 
 
@@ -73,6 +85,11 @@ def _consume_parts(report: OutcomeReport, items: list[Item], slot: Slot) -> None
     if runner.has_database:
         slot.begin()
     report.scoreboard.mark_all([item.place for item in items], RUNNING)
+    if runner.context_loaders:
+        _, error = _attempt(slot, items[0].place, runner.load_context, items[0])
+        if error is not None:
+            report.fail(items, error, slot.started)
+            return
     decoded: list[Opened] = []
     failures = 0
     index = 0

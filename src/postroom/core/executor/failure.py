@@ -22,6 +22,7 @@ from postroom.base.signals import (
     TooLate,
 )
 from postroom.base.wire.error_info import ErrorInfo
+from postroom.core.runtime.extension import ContextGone
 
 from .main_thread import needs_main_thread
 from .memory_release import linked_errors
@@ -103,6 +104,7 @@ def failure(
             failed.hold = "queue" if cause.hold == "queue" else True
         if isinstance(cause, Outage):
             failed.outage_seconds = float(cause.lasted)
+        failed.is_refused = isinstance(cause, ContextGone)
         failed.is_paused = isinstance(cause, Paused)
         return failed
     except BaseException as broken:  # noqa: BLE001 - Reading the exception may raise anything.

@@ -32,6 +32,7 @@ from postroom.core.queues.detail_rules import detail_rules_of
 from postroom.core.queues.options import HandlerKind
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.ending import Cause, Ending, Interest
+from postroom.core.runtime.event_context import call_on_ended
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.handler_loop import current_loop
@@ -126,12 +127,16 @@ class QueueRunner:
         self.around_delivery = [partial(extension.around_delivery, self.name) for extension in surrounding]
         self.has_database = current().database is not None
         self._admitting = self._select(Extension.admit)
+        self.context_loaders = self._select(Extension.load_context)
+        self._around_context = [extension.around_context for extension in self._select(Extension.around_context)]
         self.handler = handler
         # The version is set last, because another thread that sees it relies on all of the above.
         self._version = version
 
     def run(self, item: Item, slot: Slot) -> bytes | None:
         """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the handler raise."""
+        if self.context_loaders:
+            self.load_context(item)
         payload = self.open(item)
         events = (event_of(self.name, item),)
         attempt = Attempt(self.name, (item,), events, payload, self.clock, slot.restart, self.is_stopping)
@@ -220,7 +225,17 @@ class QueueRunner:
             return
         for extension in self._extensions.interested(self.name, (Interest.ALL,), self._wanted, item.headers):
             ending = Ending(broker(), self.name, item, cause, failed.error, failed.steps)
-            off_the_loop(partial(extension.on_ended, ending))
+            off_the_loop(partial(call_on_ended, extension, ending))
+
+    def load_context(self, item: Item) -> None:
+        """Loads the context of an event, or of the batch that begins with it. Raises what an extension raises."""
+        for extension in self.context_loaders:
+            extension.load_context(self.name, item)
+
+    async def load_context_async(self, item: Item) -> None:
+        """Does what ``load_context`` does, without blocking the event loop."""
+        for extension in self.context_loaders:
+            await extension.load_context_async(self.name, item)
 
     def may_block(self, item: Item) -> bool:
         """Returns whether ``open`` may wait for a database, because a header of the event calls for an extension."""
@@ -281,7 +296,10 @@ class QueueRunner:
         if h.VERSION in headers and h.number(headers, h.VERSION, 1) > assignment.route.version:
             raise Undecodable(newer_code_reason(headers, assignment.route.version), FailureKind.NEWER)
         try:
-            return assignment.decode(item)
+            if not self._around_context:
+                return assignment.decode(item)
+            with entered(self._around_context):
+                return assignment.decode(item)
         except BadBody as error:
             raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 

@@ -1,6 +1,7 @@
 """Dead letters, and the decorator ``on_buried``."""
 
 import inspect
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -11,11 +12,14 @@ from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Headers
 from postroom.core.runtime.ending import Ending, Interest
+from postroom.core.runtime.event_context import await_in_event_context
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 from .generators import is_a, name_of
+
+log = logging.getLogger("postroom")
 
 
 class DeadLetter(Letter, frozen=True):
@@ -68,6 +72,9 @@ def on_buried[F: OnBuried](function: F) -> F:
     call is also lost if 1,000 jobs already wait for it, or if the worker exits at that moment; the log
     names the job. Flows and kept results do not depend on this call.
 
+    It runs for the job's tenant, and under django-tenants in the job's schema. If that schema is gone, it is not
+    called, because its queries would use the public tables.
+
     Args:
         function: A plain or async function that takes a ``DeadLetter``.
 
@@ -91,6 +98,14 @@ class _BurialListener(Extension):
 
     def on_ended(self, ending: Ending) -> None:
         message = ending.message
+        if ending.is_context_gone:
+            log.warning(
+                "the on_buried function %s is not called for job %s %s, because the job's schema does not exist",
+                name_of(self._function),
+                ending.queue,
+                message.id,
+            )
+            return
         headers = message.headers
         application_headers = {name: value for name, value in headers.items() if not name.startswith(h.PREFIX)}
         letter_fields = structs.asdict(letter(message, headers))
@@ -109,4 +124,4 @@ class _BurialListener(Extension):
                 current_loop,  # a process that only publishes does not need it
             )
 
-            current_loop.get().call(lambda: result)
+            current_loop.get().call(lambda: await_in_event_context(result))

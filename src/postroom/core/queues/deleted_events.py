@@ -11,6 +11,7 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome, Outcome
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Cause, Ending, Interest
+from postroom.core.runtime.event_context import call_on_ended
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
 
@@ -154,7 +155,7 @@ def report_cancelled(
     for extension in current().extensions.interested(queue, interests, extension_names(queue)):
         try:
             for event in events:
-                extension.on_ended(Ending(broker, queue, event, cause, reason))
+                call_on_ended(extension, Ending(broker, queue, event, cause, reason))
         except Exception:
             log.exception(
                 "job %s %s is cancelled, but a flow or caller that waits for its result was not told, and may keep "

@@ -49,7 +49,8 @@ _OUTCOMES = {
 class Ending(Struct, frozen=True):
     """The end of an event of ``queue``. ``reason`` is a sentence. The message of a dead letter has its headers, and
     that of a cancelled event has only its id if the broker could not read it. ``steps`` is the report of a flow's
-    attempt, which may still be amended."""
+    attempt, which may still be amended. With ``is_context_gone``, none of the application's code may be called: see
+    ``ContextGone``."""
 
     broker: Broker
     queue: str
@@ -57,6 +58,7 @@ class Ending(Struct, frozen=True):
     cause: Cause
     reason: str
     steps: StepReport | None = None
+    is_context_gone: bool = False
 
     @property
     def outcome(self) -> Outcome:

@@ -3,6 +3,7 @@
 An extension overrides the hooks that it needs, and the core calls no others. On the way of an event these are::
 
     around_delivery
+    ├── load_context                first, and once for a batch
     ├── admit                       before the payload is decoded
     ├── wrap                        the extensions' wrappers, and within them the handler
     │   └── around_thread           if an async handler hands a call to a thread
@@ -25,6 +26,7 @@ from msgspec import Struct
 
 from postroom.base.databases.batches import Batches
 from postroom.base.settings import Settings
+from postroom.base.signals import Bury
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.tenants import NO_TENANT, Tenant
@@ -46,6 +48,10 @@ Chore = Callable[[], Batches]
 
 Handler = Callable[[Attempt], Any]
 """Runs an attempt and returns the handler's result. It is a coroutine function if the handler is async."""
+
+
+class ContextGone(Bury):
+    """The context in which an event was published no longer exists, so none of its code may run."""
 
 
 class CancelRequest(Struct, frozen=True):
@@ -231,6 +237,18 @@ class Extension:
     def around_thread(self) -> AbstractContextManager[object]:
         """Returns a context manager for a call that async code hands to the loop's default executor, as with
         ``asyncio.to_thread``. This method runs in the calling task, and the result is entered on the thread."""
+        return nullcontext()
+
+    def load_context(self, queue: str, message: Message) -> None:
+        """Loads into context variables what the event's ``context_headers`` name, before any of its code runs. Raises
+        ContextGone, which buries the event. Any other exception fails it as if its handler had raised it."""
+
+    async def load_context_async(self, queue: str, message: Message) -> None:
+        """Does what ``load_context`` does, for an async handler. Override both or neither."""
+
+    def around_context(self) -> AbstractContextManager[object]:
+        """Returns a context manager that applies what ``load_context`` has loaded to the calling thread or task. It
+        surrounds the decoding, ``on_ended``, and each task that Postroom starts for a synchronous handler."""
         return nullcontext()
 
     def has_begun(self, queue: str, message: Message) -> bool:

@@ -72,11 +72,11 @@ class Extensions:
         """Adds an extension for all queues. For a handler that has started, it applies from the next event on."""
         self.installed.insert(0 if outermost else len(self.installed), extension)
 
-    def install_once(self, extension: Extension) -> None:
+    def install_once(self, extension: Extension, outermost: bool = False) -> None:
         """Adds an extension unless one of its class is installed. Django prepares its apps again whenever a test
         overrides INSTALLED_APPS."""
         if type(extension) not in map(type, self.installed):
-            self.install(extension)
+            self.install(extension, outermost=outermost)
 
     def expect_tenants(self) -> None:
         self.may_name_tenants = True

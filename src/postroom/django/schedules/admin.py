@@ -11,6 +11,7 @@ from django.utils.decorators import method_decorator
 from postroom.base.formatting import pluralize
 from postroom.django.apps import import_handlers
 from postroom.django.routing import on_primary
+from postroom.django.schemas import selected_schema
 from postroom.django.submissions import acts_once, read_notice, show_notice
 from postroom.errors import PostroomError
 from postroom.extend import current
@@ -35,6 +36,23 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
     search_fields = ("name", "queue")
     readonly_fields = ("version", "latest", "next", "problem", "warning")
     actions = ("pause", "resume", "publish_now")
+
+    # The schedules of all tenants are in one table, and their jobs run in the public schema.
+
+    def has_module_permission(self, request: HttpRequest) -> bool:
+        return not selected_schema() and super().has_module_permission(request)
+
+    def has_view_permission(self, request: HttpRequest, obj: Schedule | None = None) -> bool:
+        return not selected_schema() and super().has_view_permission(request, obj)
+
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        return not selected_schema() and super().has_add_permission(request)
+
+    def has_change_permission(self, request: HttpRequest, obj: Schedule | None = None) -> bool:
+        return not selected_schema() and super().has_change_permission(request, obj)
+
+    def has_delete_permission(self, request: HttpRequest, obj: Schedule | None = None) -> bool:
+        return not selected_schema() and super().has_delete_permission(request, obj)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Shows the notice of an action. Unlike a message, it also reaches a user who has sent the form twice."""

@@ -8,6 +8,7 @@ class SchedulesConfig(AppConfig):
     label = "postroom_schedules"
     default_auto_field = "django.db.models.BigAutoField"
     verbose_name = "Schedules"
+    is_only_shared = True  # See the system check postroom.E012.
 
     def ready(self) -> None:
         from .extension import StoredSchedules  # it imports models

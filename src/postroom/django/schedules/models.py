@@ -12,7 +12,8 @@ from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, check_
 from postroom.base.system import time_of_day
 from postroom.base.wire.message import Content
 from postroom.base.wire.tick_ids import tick_id
-from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
+from postroom.django.schemas import selected_schema
+from postroom.errors import DeclarationError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extend import PublishOptions, content_of_stored, find_route, message_of, send
 
 from . import event_namers, payload_checks, queue_routers
@@ -142,7 +143,13 @@ class Schedule(models.Model):
 
     def save(self, *args: Any, **kwargs: Any) -> None:
         """Saves the schedule, and recalculates ``next`` if it is new or resumed, or if its times have changed. Raises
-        DeclarationError, and for a new or changed queue or payload also UnknownQueue and WrongPayload."""
+        DeclarationError, and for a new or changed queue or payload also UnknownQueue and WrongPayload. Raises
+        PostroomError in a tenant's schema."""
+        if schema := selected_schema():
+            raise PostroomError(
+                f"the schedule {self.name!r} cannot be saved in the schema {schema!r}, because its jobs would run in "
+                "the public one. Save it there, with the tenant in its payload, or use postroom.Schedules instead"
+            )
         using = kwargs.get("using") or router.db_for_write(type(self), instance=self)
         if kwargs.get("update_fields") is not None:
             kwargs["update_fields"] = {*kwargs["update_fields"], "next"}

@@ -10,7 +10,7 @@ from types import FrameType
 from typing import Any, Final
 
 from postroom.base.system.annotations import signature
-from postroom.extend import await_on_loop
+from postroom.extend import await_in_event_context, await_on_loop
 
 MAX_DECORATORS: Final = 100
 """Bounds the search for a wrapped function, because closures may refer to each other in a cycle."""
@@ -61,7 +61,7 @@ class DeclaredFunction:
         which runs on the handlers' loop."""
         result = self.outermost()(*args, **kwargs)
         if result is not None and inspect.isawaitable(result):
-            return await_on_loop(result)
+            return await_on_loop(await_in_event_context(result))
         return result
 
     async def call_async(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -4,9 +4,12 @@ Recording a view is one ``append`` without a lock, so a request never waits. A b
 broker is unavailable, views are buffered up to a limit."""
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from typing import Any, NamedTuple
 
+from django.apps import apps
+
+from postroom.django.toolkit import is_per_tenant, selected_schema
 from postroom.processors.publisher import BackgroundPublisher
 from postroom.processors.users import id_of
 
@@ -24,8 +27,9 @@ _CLIENT_WIDTH = 50
 
 
 class _View(NamedTuple):
-    """One page view. ``user`` is the user's id, or "" if nobody is signed in."""
+    """One page view. ``user`` is the user's id, or "" if nobody is signed in. ``schema`` has its tables."""
 
+    schema: str
     user: str
     page: str
     client: str
@@ -38,6 +42,7 @@ class _ViewGroup(NamedTuple):
     A total keeps only the time of its last view. Grouping by minute preserves when a user was active, even if the
     views were buffered for a long time."""
 
+    schema: str
     minute: int
     user: str
     page: str
@@ -64,24 +69,40 @@ class _ViewRecorder(BackgroundPublisher[list[Views]]):
         type of client, such as ``phone``."""
         is_anonymous = getattr(user, "pk", user) is None  # true of None, and of AnonymousUser, whose pk is None
         user_id = "" if is_anonymous else id_of(user)
-        self._waiting.append(_View(user_id[:_USER_WIDTH], page[:_PAGE_WIDTH], client[:_CLIENT_WIDTH], time.time()))
+        view = _View(_schema(), user_id[:_USER_WIDTH], page[:_PAGE_WIDTH], client[:_CLIENT_WIDTH], time.time())
+        self._waiting.append(view)
         self.start()
 
-    def take(self) -> list[list[Views]]:
+    def take(self) -> list[tuple[str, list[Views]]]:
         """Removes the buffered views, and returns their totals, split into one list for each event."""
         by_group: dict[_ViewGroup, Views] = {}
         # Requests keep appending, so this takes only as many views as there are now.
         for _ in range(len(self._waiting)):
-            user, page, client, viewed_at = self._waiting.popleft()
+            schema, user, page, client, viewed_at = self._waiting.popleft()
             minute = int(viewed_at // 60)
-            group = _ViewGroup(minute, user, page, client)
+            group = _ViewGroup(schema, minute, user, page, client)
             if group not in by_group:
                 by_group[group] = Views(user, page, client, count=0, last=viewed_at)
             total = by_group[group]
             total.count += 1
             total.last = max(total.last, viewed_at)
-        totals = list(by_group.values())
-        return [totals[start : start + MAX_PER_EVENT] for start in range(0, len(totals), MAX_PER_EVENT)]
+        by_schema: defaultdict[str, list[Views]] = defaultdict(list)
+        for group, total in by_group.items():
+            by_schema[group.schema].append(total)
+        return [
+            (schema, totals[start : start + MAX_PER_EVENT])
+            for schema, totals in by_schema.items()
+            for start in range(0, len(totals), MAX_PER_EVENT)
+        ]
+
+
+def _schema() -> str:
+    """Returns the caller's schema of django-tenants if that has the tables of this app, and otherwise ""."""
+    schema = selected_schema()
+    if not schema:
+        return ""
+    app = apps.get_containing_app_config(__name__)
+    return schema if app is not None and is_per_tenant(app.label) else ""
 
 
 _recorder = _ViewRecorder()

@@ -10,7 +10,7 @@ from django.core import mail, signing
 from django.core.exceptions import ImproperlyConfigured
 from django.core.mail import EmailMessage
 
-from postroom.django.toolkit import on_primary
+from postroom.django.toolkit import is_per_tenant, on_primary, selected_schema
 
 from .models import Unsubscribed
 from .smtp import address_of
@@ -55,14 +55,23 @@ def unsubscribe_link(address: str, kind: str) -> str:
         raise ImproperlyConfigured(
             'set EMAIL_UNSUBSCRIBE_URL to the address of the page, such as "https://example.com/unsubscribe/"'
         )
-    return f"{page}?token={signing.dumps([address_of(address), kind], salt=_SALT)}"
+    content = [address_of(address), kind]
+    if (schema := selected_schema()) and is_per_tenant(Unsubscribed._meta.app_label):
+        content.append(schema)  # All tenants share the page.
+    return f"{page}?token={signing.dumps(content, salt=_SALT)}"
 
 
 def read_token(token: str) -> tuple[str, str]:
     """Returns the address and the kind in the token of an unsubscribe link. Raises ``signing.BadSignature`` if the
     token was altered."""
-    address, kind = signing.loads(token, salt=_SALT)
+    address, kind, *_ = signing.loads(token, salt=_SALT)
     return address, kind
+
+
+def schema_of_token(token: str) -> str | None:
+    """Returns the tenant's schema in which a token's unsubscription is stored, or None if it names none."""
+    _, _, *schemas = signing.loads(token, salt=_SALT)
+    return schemas[0] if schemas else None
 
 
 def unsubscribe(address: str, kind: str) -> None:

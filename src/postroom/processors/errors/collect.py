@@ -94,10 +94,10 @@ class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
         self.start()
         return True
 
-    def take(self) -> list[ErrorOccurrences]:
+    def take(self) -> list[tuple[str, ErrorOccurrences]]:
         with self._lock:
             kinds, self._kinds = self._kinds, {}
-        return list(kinds.values())
+        return [("", occurrences) for occurrences in kinds.values()]
 
 
 _site, _public = _ErrorCollector(errors), _ErrorCollector(browser_errors)

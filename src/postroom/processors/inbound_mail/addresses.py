@@ -16,6 +16,8 @@ from django.db.models import Model
 from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.http import int_to_base36
 
+from postroom.django.toolkit import has_users_per_tenant, is_per_tenant, selected_schema
+
 MAX_LOCAL_PART_LENGTH = 64
 SIGNATURE_BYTES = 8  # far too many to guess by sending mails
 
@@ -47,7 +49,7 @@ def address_for(target: Model, user: Any = None) -> str:
     own address are then attributed to the user.
 
     Both primary keys must be integers or UUIDs. Raises ValueError for other keys, and ImproperlyConfigured if a
-    setting is missing."""
+    setting is missing, or if the object or the user is in a tenant's schema."""
     model = target._meta.label
     if model not in receivers():
         raise ImproperlyConfigured(
@@ -88,11 +90,26 @@ def _build_address(model: str, key: Any, user: Any) -> str:
         raise ImproperlyConfigured(
             'set INBOUND_MAIL_DOMAIN, such as "reply.example.com": the domain whose mails come to this application'
         )
+    _refuse_tenants_rows(model, user)
     object_key = _encode_key(key)
     user_key = _encode_key(user)
     keys = bytes([min(len(object_key), 15) << 4 | min(len(user_key), 15)]) + user_key + object_key
     number = int.from_bytes(keys[:1] + _signature(model, keys, settings.SECRET_KEY) + keys[1:])
     return f"{int_to_base36(number)}@{domain}"
+
+
+def _refuse_tenants_rows(model: str, user: Any) -> None:
+    """Raises ImproperlyConfigured if a key is that of a row in a tenant's schema, which an address does not name."""
+    if not (schema := selected_schema()):
+        return
+    is_tenants_object = bool(model) and is_per_tenant(model.partition(".")[0])
+    is_tenants_user = user is not None and has_users_per_tenant()
+    if is_tenants_object or is_tenants_user:
+        raise ImproperlyConfigured(
+            f"an address cannot stand for {model if is_tenants_object else 'a user'} in the schema {schema!r}, "
+            "because incoming mails are received in the public one. Use an object of an app that is only in "
+            "SHARED_APPS, which may name the tenant and its row"
+        )
 
 
 def receivers() -> dict[str, str]:

@@ -5,3 +5,5 @@ class PresenceConfig(config.ProcessorConfig):
     name = "postroom.processors.presence"
     label = "presence"
     verbose_name = "Presence"
+    is_only_shared = True
+    has_rows_of_users = True

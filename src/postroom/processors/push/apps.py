@@ -7,6 +7,7 @@ class PushConfig(config.ProcessorConfig):
     name = "postroom.processors.push"
     label = "postroom_push"
     verbose_name = "Push"
+    has_rows_of_users = True
 
     def ready(self) -> None:
         from .logins import unregister_on_login, unregister_on_logout

@@ -9,20 +9,24 @@ from typing import Any, Final
 from asgiref.sync import sync_to_async
 from django.db import Error, close_old_connections
 
+from postroom.django.toolkit import in_schema, selected_schema
+
 BUSY_EVENTS: Final = 100
 BUSY_DELAY: Final = 0.1
 """While more events are in progress, a batch is collected for so many seconds, because queries cost much CPU time."""
 
 type BatchFunction[A, R] = Callable[[list[A]], Sequence[R]]
 """A synchronous function that returns a result for each of its arguments."""
+type _BatchKey = tuple[BatchFunction[Any, Any], str]
+"""A function, and the schema in which it is called."""
 
 
 class Batcher:
-    """Calls functions on one thread. Arguments that arrive during a call form the next batch. An instance belongs to
-    one event loop."""
+    """Calls functions on one thread. Arguments that arrive during a call form the next batch, of which each schema
+    of django-tenants has its own. An instance belongs to one event loop."""
 
     def __init__(self) -> None:
-        self._waiting: defaultdict[BatchFunction[Any, Any], dict[asyncio.Future[Any], Any]] = defaultdict(dict)
+        self._waiting: defaultdict[_BatchKey, dict[asyncio.Future[Any], Any]] = defaultdict(dict)
         self._has_work = asyncio.Event()
         self._users = 0
         self._task: asyncio.Task[None]
@@ -43,7 +47,7 @@ class Batcher:
     async def call[A, R](self, function: BatchFunction[A, R], argument: A) -> R:
         """Returns the function's result for this argument. Raises what the function raises for the batch."""
         future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
-        self._waiting[function][future] = argument
+        self._waiting[function, selected_schema()][future] = argument
         self._has_work.set()
         return await future
 
@@ -52,13 +56,13 @@ class Batcher:
             if self._users > BUSY_EVENTS:
                 await asyncio.sleep(BUSY_DELAY)
             self._has_work.clear()
-            for function in list(self._waiting):
-                await _run_batch(function, self._waiting.pop(function))
+            for function, schema in list(self._waiting):
+                await _run_batch(function, schema, self._waiting.pop((function, schema)))
 
 
-async def _run_batch[A, R](function: BatchFunction[A, R], batch: dict[asyncio.Future[R], A]) -> None:
+async def _run_batch[A, R](function: BatchFunction[A, R], schema: str, batch: dict[asyncio.Future[R], A]) -> None:
     try:
-        results = await sync_to_async(_call)(function, list(batch.values()))
+        results = await sync_to_async(_call)(function, schema, list(batch.values()))
     except Exception as error:  # noqa: BLE001 - The events of the batch raise it.
         for future in batch:
             if not future.cancelled():
@@ -69,9 +73,10 @@ async def _run_batch[A, R](function: BatchFunction[A, R], batch: dict[asyncio.Fu
             future.set_result(result)
 
 
-def _call[A, R](function: BatchFunction[A, R], arguments: list[A]) -> Sequence[R]:
+def _call[A, R](function: BatchFunction[A, R], schema: str, arguments: list[A]) -> Sequence[R]:
     try:
-        return function(arguments)
+        with in_schema(schema):
+            return function(arguments)
     except Error:
         close_old_connections()  # A busy worker would otherwise keep a broken connection.
         raise

@@ -9,6 +9,7 @@ class SlowQueriesConfig(config.ProcessorConfig):
     name = "postroom.processors.slow_queries"
     label = "slow_queries"
     verbose_name = "Slow queries"
+    is_only_shared = True
 
     def ready(self) -> None:
         """Arranges for each new database connection to time its queries."""

@@ -81,7 +81,7 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
         with self._lock:
             self._lost += number
 
-    def take(self) -> list[list[SlowQueryReport]]:
+    def take(self) -> list[tuple[str, list[SlowQueryReport]]]:
         with self._lock:
             lost, self._lost = self._lost, 0
         if lost:
@@ -90,7 +90,7 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
             )
         waiting = [self._waiting.popleft() for _ in range(len(self._waiting))]
         reports = [buffered.report() for buffered in waiting]
-        return [reports[start : start + MAX_PER_EVENT] for start in range(0, len(reports), MAX_PER_EVENT)]
+        return [("", reports[start : start + MAX_PER_EVENT]) for start in range(0, len(reports), MAX_PER_EVENT)]
 
 
 _collector = _QueryCollector()

@@ -9,6 +9,7 @@ from asgiref.sync import iscoroutinefunction
 from django.http import HttpRequest
 from django.utils.decorators import sync_and_async_middleware
 
+from postroom.django.toolkit import has_users_per_tenant, selected_schema
 from postroom.processors.pages import route_of, user_of
 from postroom.processors.users import id_of
 
@@ -49,7 +50,8 @@ def _track_queries(request: HttpRequest) -> Iterator[None]:
         request_queries.reset(token)
         try:
             if measured := queries.slow_or_repeated():
-                user = user_of(request)
+                # In the report, the id of a tenant's own user would stand for somebody else.
+                user = None if selected_schema() and has_users_per_tenant() else user_of(request)
                 # Both are truncated to the widths of their columns in ``models.SlowQuery``.
                 page = route_of(request)[:200]
                 user_id = "" if user is None else id_of(user)[:64]

@@ -120,4 +120,4 @@ class AtMostOnce(Recovery):
     # Endings
 
     def must_record_ending(self, failed: Failed | None) -> bool:
-        return failed is None or failed.kind not in _NOTHING_TO_RECORD
+        return failed is None or failed.is_refused or failed.kind not in _NOTHING_TO_RECORD
