@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from cryptography.fernet import Fernet
 
 pytestmark = pytest.mark.slow
 
@@ -233,3 +234,35 @@ sentry_sdk.flush()
     assert "INSERT INTO postroom_outbox" in str(report["breadcrumbs"])
     assert OWN_MARKER in str(report["breadcrumbs"])
     assert MARKER not in str(items)
+
+
+@pytest.mark.parametrize("max_value_length", [None, 40])
+def test_a_jobs_secret_is_masked_in_each_part_of_a_report(sent, max_value_length):
+    program = f"""{SENTRY}
+from postroom import Secret, job
+
+sentry_sdk.init(transport=Printer(), auto_enabling_integrations=False, max_value_length={max_value_length})
+
+@job(max_attempts=1)
+def sync(token: Secret) -> None:
+    url = "https://example.com/a?key=" + token.get_secret_value() + "&shop=7"
+    sentry_sdk.add_breadcrumb(message=url, data={{"url": url}})
+    sentry_sdk.set_context("shop", {{"url": url}})
+    sentry_sdk.set_extra("error", ValueError(url))
+    sentry_sdk.set_tag("url", url)
+    sentry_sdk.capture_message(url)
+    raise ValueError(url)
+"""
+    worker = """
+import sys
+if sys.argv[1:] == ["start"]:
+    import subprocess
+    sync.enqueue(os.environ["MARKER"])
+    subprocess.run([sys.executable, "-m", "postroom", "worker", "--app", "shop", "--until-empty"])
+"""
+    items = sent(program + worker, "start", POSTROOM_ENCRYPTION_KEYS=Fernet.generate_key().decode())
+    message, failure = (item for item in items if item["item"] == "event")
+    assert MARKER[:6] not in json.dumps(items)
+    assert message["message"].startswith("https://example.com/a?key=**********")
+    if max_value_length is None:
+        assert failure["exception"]["values"][-1]["stacktrace"]["frames"][-1]["vars"]["url"].endswith("*&shop=7'")

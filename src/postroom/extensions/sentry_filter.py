@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.masking import job_secrets
 from postroom.base.system.libraries import imported
 from postroom.base.url import masked
 from postroom.extend import is_own_package
@@ -19,6 +20,11 @@ Json = dict[str, Any]
 _URL: Final = re.compile(r"[\w+]+://.*")
 _QUOTED_PARAMETERS: Final = re.compile(r"(?P<statement>\[SQL: .*?\])\n\[parameters: .*\]", re.DOTALL)
 """Matches what SQLAlchemy appends to the text of a database's error."""
+
+# These fields hold the application's texts. The others stay, because a short secret may occur in an id or a time.
+_TEXTS_OF_REPORT: Final = ("message", "logentry", "extra", "tags", "request", "user", "fingerprint")
+_TEXTS_OF_PART: Final = ("value", "message", "description", "data")
+_TEXTS_OF_FRAME: Final = ("vars", "pre_context", "context_line", "post_context")
 
 
 def install(sdk: Any) -> None:
@@ -35,6 +41,7 @@ def _filter_report(sdk: Any, report: Json, hint: Json) -> Json:
     _remove_variables(report, options.get("in_app_include") or ())
     _remove_parameters(report)
     _mask_command_line(report)
+    _mask_job_secrets(report)
     return report
 
 
@@ -97,6 +104,25 @@ def _mask_command_line(report: Json) -> None:
     extra = report.get("extra")
     if isinstance(extra, dict) and isinstance(extra.get("sys.argv"), list):
         extra["sys.argv"] = [_URL.sub(lambda url: masked(url[0]), str(word)) for word in extra["sys.argv"]]
+
+
+def _mask_job_secrets(report: Json) -> None:
+    """Masks the secrets of the running job in the texts of the exceptions, the variables and the breadcrumbs."""
+    masker = job_secrets.masker()
+    if masker is None:
+        return
+
+    def mask(part: Json, fields: Iterable[str]) -> None:
+        part.update({field: masker.data(part[field]) for field in fields if field in part})
+
+    mask(report, _TEXTS_OF_REPORT)
+    if isinstance(contexts := report.get("contexts"), dict):
+        mask(contexts, contexts.keys() - {"trace"})
+    parts = [part for name in ("exception", "threads", "breadcrumbs", "spans") for part in _values(report.get(name))]
+    for part in (*parts, report):
+        mask(part, _TEXTS_OF_PART)
+        for frame in _values(part.get("stacktrace"), "frames"):
+            mask(frame, _TEXTS_OF_FRAME)
 
 
 def _values(part: object, key: str = "values") -> list[Json]:

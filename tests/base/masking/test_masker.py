@@ -46,6 +46,9 @@ def test_an_encoded_secret_is_masked(encoding, middle):
         (["teapot\n"], "'teapot' is wrong", "'*' is wrong"),
         (["first line\nsecond line"], "| first line\n| second line", "| *\n| *"),
         ([b"\xff\x00key"], repr(b"\xff\x00key"), "b'*'"),
+        (["blue-teapot-7-green-kettle"], "'blue-t...ttle' is wrong", "'*...*' is wrong"),
+        (["blue teapot/7-green-kettle"], "key=blue+teapot%2F7-gr", "key=*"),
+        (["blue-teapot-7-green-kettle"], "a blue-tea kettle", "a blue-tea kettle"),
         (["1234"], "pin1234", "pin*"),
         (["e"], "the letter e", "the letter *"),
         (["", " "], "nothing to hide", "nothing to hide"),
@@ -53,3 +56,10 @@ def test_an_encoded_secret_is_masked(encoding, middle):
 )
 def test_unusual_secrets(secrets, text, expected):
     assert masker_of(*secrets).text(text) == expected.replace("*", MASK)
+
+
+def test_data_that_contains_itself_is_masked():
+    data = {"teapot": (1234, 7, None), "error": KeyError("teapot")}
+    data["left"] = data["right"] = data
+    masked = {MASK: (MASK, 7, None), "error": f"'{MASK}'", "left": MASK, "right": MASK}
+    assert masker_of("teapot", "1234").data(data) == masked

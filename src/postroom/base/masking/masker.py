@@ -13,6 +13,9 @@ MAX_ENCODINGS: Final = 3
 """How often a secret may have been encoded, as in the ``repr`` of a URL that is a parameter of another URL."""
 MIN_LENGTH_IN_WORD: Final = 4
 """A secret with fewer bytes is masked only where it is a whole word. Otherwise no traceback would stay readable."""
+MIN_FRAGMENT_LENGTH: Final = 12
+"""A secret's beginning or end is masked from this length on, because a library may have cut off the rest. Beside
+three dots, ``MIN_LENGTH_IN_WORD`` is enough."""
 MIN_LINE_LENGTH: Final = 8
 """A line of a secret is masked by itself from this length on, because the traceback of a group indents each line."""
 MAX_NESTING: Final = 50
@@ -49,17 +52,18 @@ class Masker:
             position = max(position, end)
         return MASK.join([*kept, data[position:].decode(errors="replace")])
 
-    def data(self, value: Any, depth: int = MAX_NESTING) -> Any:
+    def data(self, value: Any, enclosing: tuple[int, ...] = ()) -> Any:
         """Returns a copy of nested dicts and lists in which all texts are masked. Any other object whose text has a
         secret is replaced by its masked text."""
         if isinstance(value, str):
             return self.text(value)
-        if depth == 0:
+        if id(value) in enclosing or len(enclosing) > MAX_NESTING:
             return MASK
+        enclosing += (id(value),)
         if isinstance(value, dict):
-            return {self.data(key, 1): self.data(item, depth - 1) for key, item in value.copy().items()}
+            return {self.data(key): self.data(item, enclosing) for key, item in value.copy().items()}
         if type(value) in (list, tuple):
-            return type(value)(self.data(item, depth - 1) for item in value)
+            return type(value)(self.data(item, enclosing) for item in value)
         for describe in (str, repr):
             with suppress(Exception):  # An object's text may raise anything, and then it reveals nothing.
                 text = describe(value)
@@ -100,6 +104,7 @@ class Masker:
         """Yields where the secrets are. It decodes the data instead of encoding the secrets, because libraries
         disagree about which characters to escape."""
         searched = _with_spaces(data)
+        backwards = searched[::-1]
         for form in self._forms:
             start = searched.find(form)
             while start >= 0:
@@ -107,6 +112,8 @@ class Masker:
                 if len(form) >= MIN_LENGTH_IN_WORD or _is_whole_word(data, start, end):
                     yield start, end
                 start = searched.find(form, start + 1)
+            yield from _beginnings(searched, form)
+            yield from ((len(data) - end, len(data) - start) for start, end in _beginnings(backwards, form[::-1]))
         if encodings == 0:
             return
         for escape in (_PERCENT_ESCAPE, _BACKSLASH_ESCAPE):
@@ -134,6 +141,20 @@ def _to_bytes(text: str) -> bytes:
 def _with_spaces(data: bytes) -> bytes:
     """Makes a plus equal to the space that it stands for in a query string."""
     return data.replace(b"+", b" ")
+
+
+def _beginnings(data: bytes, form: bytes) -> Iterator[Span]:
+    """Yields where the data has enough of the beginning of a secret."""
+    head = form[:MIN_LENGTH_IN_WORD]
+    start = data.find(head) if form != head else -1
+    while start >= 0:
+        end = start + len(head)
+        while end - start < len(form) and end < len(data) and data[end] == form[end - start]:
+            end += 1
+        is_fragment = end - start >= MIN_FRAGMENT_LENGTH or data.startswith(b"...", end)
+        if is_fragment:
+            yield start, end
+        start = data.find(head, end if is_fragment else start + 1)
 
 
 def _is_whole_word(data: bytes, start: int, end: int) -> bool:
