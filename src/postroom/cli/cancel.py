@@ -1,7 +1,7 @@
 """Cancels jobs that have not started, and waiting or sleeping flows. ``postroom peek Q`` lists waiting jobs.
 
-A unique prefix of the id is enough if the job is among at most 10,000 delayed ones. Use ``postroom stop`` for running
-jobs.
+A unique prefix of the id is enough if the job is among at most 10,000 delayed ones. It must include the tenant, if
+the id has one. Use ``postroom stop`` for running jobs.
 
 The exit status is 1 if a job has run, is running, or does not exist. On RabbitMQ, an unknown or finished job counts
 as cancelled.
@@ -16,7 +16,9 @@ from typing import Any
 from postroom.base.text.printable import safe, show
 from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
-from postroom.operate.events.abbreviations import abbreviates, names_another_event
+from postroom.errors import BrokerError, PostroomError
+from postroom.extensions.tenant_ids import refuse_without_tenant
+from postroom.operate.events.abbreviations import abbreviates, names_another_event, without_other_tenants
 from postroom.operate.events.cancel import cancel_waiting_event
 
 from .app_and_broker import broker_for
@@ -48,7 +50,7 @@ def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], do
     """Calls ``act`` with each id in ``args.ids``, and prints the id with the text ``done`` or ``failed``.
 
     ``act`` returns whether it succeeded, or None if that is unknown. An id that does not succeed is tried as the
-    prefix of a delayed event's id. Returns exit status 1 if any id fails or is ambiguous.
+    prefix of a delayed event's id. Returns exit status 1 if any id fails, is ambiguous or leaves out its tenant.
     """
     status = 0
     for given_id in args.ids:
@@ -56,7 +58,17 @@ def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], do
         if result:
             show(f"{safe(given_id)} {done}")
             continue
-        ids = _abbreviated_ids(broker, args.name, given_id)
+        try:
+            ids = _abbreviated_ids(broker, args.name, given_id)
+            if not ids:
+                refuse_without_tenant(broker, args.name, given_id)
+        except BrokerError:
+            raise
+        except PostroomError as refusal:
+            status = 1
+            note = f". A job without a tenant that has the id {given_id} will not run" if result is None else ""
+            show(safe(f"{refusal}{note}"), file=sys.stderr)
+            continue
         if len(ids) == 1 and act(ids[0]):
             show(f"{safe(ids[0])} {done}")
             continue
@@ -86,4 +98,4 @@ def _abbreviated_ids(broker: Broker, queue: str, text: str) -> list[str]:
     ids = sorted({message.id for _, message in delayed if abbreviates(text, message.id)})
     if ids and names_another_event(broker, queue, text, ids[0]):
         return []
-    return ids
+    return without_other_tenants(text, ids)

@@ -51,7 +51,7 @@ from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import confirmed, positive
-from .output import ProgressCounter, table
+from .output import TENANT, ProgressCounter, table
 from .time_options import add_time_range, announce_time_range
 
 
@@ -160,10 +160,16 @@ def _list(broker: Broker, args: Any, time_range: TimeRange) -> int:
             show(json_line(letter))
         return 0
     rows = [
-        [safe(letter.id), format_time(letter.died), format_count(letter.attempts), _format_reason(letter)]
+        [
+            safe(letter.id),
+            letter.tenant,
+            format_time(letter.died),
+            format_count(letter.attempts),
+            _format_reason(letter),
+        ]
         for letter in letters
     ]
-    text = table(("ID", "DIED", "ATTEMPTS", "REASON"), rows, right=(2,), fit=True)
+    text = table(("ID", TENANT, "DIED", "ATTEMPTS", "REASON"), rows, right=(3,), fit=True)
     show(text or f"{args.name} has no dead letters{_describe_filters(args)}")
     if total > len(letters):
         show(f"the latest {format_count(len(letters))} of {format_count(total)}; -n N shows more")
@@ -218,6 +224,8 @@ def _format_letter(message: Message) -> str:
     lines = [f"id            {safe(dead_letter.id)}"]
     if dead_letter.name:
         lines.append(f"name          {safe(dead_letter.name)}")
+    if dead_letter.tenant:
+        lines.append(f"tenant        {safe(dead_letter.tenant)}")
     if dead_letter.step:
         lines.append(f"step          {safe(dead_letter.step)}")
     host = f" on {safe(dead_letter.host)}" if dead_letter.host else ""

@@ -22,8 +22,10 @@ from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.text.shell import shell_command
 from postroom.base.wire.message import Message
+from postroom.base.wire.tenants import NO_TENANT
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
+from postroom.extensions.tenant_ids import refuse_unless_found
 from postroom.operate.events.flow_details import FlowDetails, FlowStep, inspect_flow
 from postroom.operate.events.flows import (
     FLOW_IS_CANCELLING,
@@ -39,7 +41,7 @@ from postroom.operate.queue_names import known_queues
 from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .input import positive
-from .output import section, table
+from .output import TENANT, section, table
 
 LABELS = {"dead": "reason", "waiting": "waits for", "running": "now", "sleeping": "sleeps"}
 
@@ -68,6 +70,7 @@ def run(args: Any) -> None:
         raise PostroomError("--rewind is for one flow: give its queue and its whole id")
     broker = broker_for(args, args.name)
     if args.rewind is not None:
+        refuse_unless_found(broker, args.name, args.id, NO_TENANT)
         rewind_to_step(broker, args.name, args.id, args.rewind)
         record(broker, args, "rewind", args.name, f"rewound {args.id} of {args.name} to step {args.rewind}")
         return show(f"{safe(args.id)} runs again from step {safe(args.rewind)}")
@@ -99,8 +102,10 @@ def _list(broker: Broker, args: Any) -> None:
         for flow in flows:
             show(json_line(flow))
         return
-    rows = [[safe(flow.id), flow.state, format_duration(flow.age), summarize_flow(flow)] for flow in flows]
-    text = table(("ID", "STATE", "FOR", ""), rows, right=(2,), fit=True)
+    rows = [
+        [safe(flow.id), flow.tenant, flow.state, format_duration(flow.age), summarize_flow(flow)] for flow in flows
+    ]
+    text = table(("ID", TENANT, "STATE", "FOR", ""), rows, right=(3,), fit=True)
     show(text or f"no flow of {args.name} is in progress")
     for state, number in count_flows(broker, [args.name]).get(args.name, {}).items():
         if number > args.n:
@@ -121,7 +126,10 @@ def _show(broker: Broker, args: Any) -> None:
     since = ""
     if flow.since is not None:
         since = f" for {format_duration(flow.age)}, since {format_time(flow.since)}"
-    lines = [f"id         {safe(flow.id)}", f"state      {word(flow.state)}{since}"]
+    lines = [f"id         {safe(flow.id)}"]
+    if flow.tenant:
+        lines.append(f"tenant     {safe(flow.tenant)}")
+    lines.append(f"state      {word(flow.state)}{since}")
     if situation := details.situation:
         label = "now" if situation == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
         lines.append(f"{label:9}  {situation}")

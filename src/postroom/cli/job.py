@@ -70,7 +70,7 @@ def _fields(story: EventStory) -> dict[str, Any]:
             {
                 name: value
                 for name, value in structs.asdict(attempt).items()
-                if name not in ("payload", "timeline", "final")
+                if name not in ("payload", "timeline", "final", "tenant")
             }
             for attempt in story.listed_attempts
         ],
@@ -94,6 +94,7 @@ def _format_story(story: EventStory) -> str:
         "id": story.id,
         "queue": story.queue,
         "name": now.name,
+        "tenant": now.tenant,
         "state": f"{hit_phase(now)}, {now.time_label} {format_time(now.at)}",
         "call": str(story.describe_call(with_payload=True)),
         **_describe_execution(story.held),

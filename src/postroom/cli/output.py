@@ -7,18 +7,21 @@ from collections.abc import Sequence
 from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
 
+TENANT = "TENANT"
+
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[int] = (), fit: bool = False) -> str:
     """Formats the rows as a table, or returns "" if there are none. ``right`` lists the right-aligned columns.
-    ``fit`` truncates lines to the width of the terminal."""
+    ``fit`` truncates lines to the width of the terminal. The column ``TENANT`` is left out if it is empty."""
     if not rows:
         return ""
     rows = [[safe(cell) for cell in row] for row in rows]
+    columns = [n for n, head in enumerate(heads) if head != TENANT or any(row[n] for row in rows)]
     widths = [max(len(row[column]) for row in (heads, *rows)) for column in range(len(heads))]
     width = shutil.get_terminal_size().columns if fit and sys.stdout.isatty() else None
     lines = []
     for row in (heads, *rows):
-        cells = [cell.rjust(widths[n]) if n in right else cell.ljust(widths[n]) for n, cell in enumerate(row)]
+        cells = [row[n].rjust(widths[n]) if n in right else row[n].ljust(widths[n]) for n in columns]
         lines.append(truncate("  ".join(cells).rstrip(), width))
     return "\n".join(lines)
 

@@ -23,10 +23,11 @@ from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import event_of
 from postroom.base.wire.message import Message
+from postroom.base.wire.tenants import tenant_of
 
 from .app_and_broker import broker_for
 from .input import positive
-from .output import table
+from .output import TENANT, table
 
 MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows the full error
 
@@ -49,9 +50,9 @@ def run(args: Any) -> None:
             show(json_line(_fields(args.name, message)))
     else:
         rows = [_row(args.name, message) for message in messages]
-        heads = ("ID", "AGE", "ATTEMPT", "PAYLOAD")
+        heads = ("ID", TENANT, "AGE", "ATTEMPT", "PAYLOAD")
         nothing = f"no job is ready in {args.name}; --delayed shows those that wait for a retry or for their time"
-        show(table(heads, rows, right=(1, 2), fit=True) or nothing)
+        show(table(heads, rows, right=(2, 3), fit=True) or nothing)
 
 
 def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
@@ -60,8 +61,8 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
             show(json_line({**_fields(args.name, message), "due": time.time() + seconds}))
     else:
         rows = [_delayed_row(args.name, seconds, message) for seconds, message in events]
-        heads = ("ID", "DUE IN", "ATTEMPT", "LAST ERROR", "PAYLOAD")
-        show(table(heads, rows, right=(1, 2), fit=True) or f"no job of {args.name} is retrying or scheduled")
+        heads = ("ID", TENANT, "DUE IN", "ATTEMPT", "LAST ERROR", "PAYLOAD")
+        show(table(heads, rows, right=(2, 3), fit=True) or f"no job of {args.name} is retrying or scheduled")
         tracebacks: dict[tuple[str, ...], str] = {}
         for _, message in events:
             if traceback := h.text(message.headers, h.TRACEBACK).rstrip():
@@ -76,6 +77,7 @@ def _delayed_row(queue: str, seconds: float, message: Message) -> list[str]:
     error = truncate(first_line(h.text(message.headers, h.LAST_ERROR)), MAX_ERROR_LENGTH) or UNKNOWN
     return [
         _label(message),
+        _tenant(message),
         format_duration(seconds),
         str(event_of(queue, message).attempt),
         error,
@@ -87,11 +89,16 @@ def _label(message: Message) -> str:
     return with_name(message.id, h.name_of(message.headers))
 
 
+def _tenant(message: Message) -> str:
+    return str(tenant_of(message.headers))
+
+
 def _fields(queue: str, message: Message) -> dict[str, Any]:
     event = event_of(queue, message)
     return {
         "id": event.id,
         "queue": queue,
+        "tenant": _tenant(message),
         "attempt": event.attempt,
         "published": event.published,
         "headers": message.headers,
@@ -102,4 +109,4 @@ def _fields(queue: str, message: Message) -> dict[str, Any]:
 def _row(queue: str, message: Message) -> list[str]:
     event = event_of(queue, message)
     age = format_duration(max(0.0, time.time() - event.published))
-    return [_label(message), age, str(event.attempt), format_payload(message.body)]
+    return [_label(message), _tenant(message), age, str(event.attempt), format_payload(message.body)]

@@ -16,7 +16,7 @@ from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.operate.health.listing import REPORT_TIMEOUT, list_queues
 
 from .app_and_broker import broker_for
-from .output import table
+from .output import TENANT, table
 from .verbs import typed
 
 
@@ -49,6 +49,7 @@ def run(args: Any) -> None:
         [
             safe(report.queue),
             with_name(job.event, job.name),
+            job.tenant,
             format_duration(job.seconds),
             format_duration(job.limit),
             str(job.executor),
@@ -59,10 +60,10 @@ def run(args: Any) -> None:
     ]
     for consumer in sorted({report.consumer for report in reports}):
         if activity := _other_activity([report for report in reports if report.consumer == consumer]):
-            rows.append([UNKNOWN] * 5 + [f"{safe(consumer)}: {activity}", UNKNOWN])
+            rows.append([UNKNOWN, UNKNOWN, "", UNKNOWN, UNKNOWN, UNKNOWN, f"{safe(consumer)}: {activity}", UNKNOWN])
     if rows:
-        heads = ("QUEUE", "JOB", "RUNNING FOR", "TIME LIMIT", "PID", "WORKER", "PROGRESS")
-        show(table(heads, rows, right=(2, 3, 4)))
+        heads = ("QUEUE", "JOB", TENANT, "RUNNING FOR", "TIME LIMIT", "PID", "WORKER", "PROGRESS")
+        show(table(heads, rows, right=(3, 4, 5)))
         for job, _ in running:
             if job.stack:
                 show(f"\nThe job {safe(job.event)} is here:")

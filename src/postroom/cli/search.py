@@ -2,10 +2,10 @@
 
 An email address also finds the emails that were sent to it, with the mail server's reply.
 
-TEXT is an id or its first 6 or more characters, a whole word or value in a payload or an error, or FIELD=VALUE. A *
-at either end stands for any text, and is needed if TEXT stops within an id's final digits. The command says what it
-could not search. ``--retry``, ``--cancel`` and ``--drop`` show a preview, and then change every match that they
-found, up to a million, regardless of ``-n``.
+TEXT is an id or its first 6 or more characters, a tenant, a whole word or value in a payload or an error, or
+FIELD=VALUE. A * at either end stands for any text, and is needed if TEXT stops within an id's final digits. The
+command says what it could not search. ``--retry``, ``--cancel`` and ``--drop`` show a preview, and then change every
+match that they found, up to a million, regardless of ``-n``.
 """
 
 import sys
@@ -41,7 +41,7 @@ from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import add_seconds, confirmed, positive
-from .output import table
+from .output import TENANT, table
 from .time_options import add_time_range, announce_time_range
 
 MAX_SELECTED = 1_000_000  # jobs that one command retries, cancels or drops
@@ -123,7 +123,7 @@ def run(args: Any) -> int:
 
 
 def hit_table(hits: list[SearchHit], *, with_durations: bool = False) -> str:
-    heads = ("STATE", "QUEUE", "ID", "TIME", "ERROR", "PAYLOAD")
+    heads = ("STATE", "QUEUE", "ID", TENANT, "TIME", "ERROR", "PAYLOAD")
     if with_durations:
         return table(("TOOK", *heads), [[format_duration(hit.seconds), *_row(hit)] for hit in hits], fit=True)
     return table(heads, [_row(hit) for hit in hits], fit=True)
@@ -133,7 +133,7 @@ def hit_fields(hit: SearchHit) -> dict[str, Any]:
     names = "queue", "id", "name", "state", "detail", "at", "attempt", "error", "seconds", "host", "fields", "step"
     body = {"payload": None} if hit.body is None else payload_fields(Message(hit.id, hit.body, {}, time.time()))
     reply = {"reply": hit.reply} if hit.reply else {}
-    return {name: getattr(hit, name) for name in names} | reply | body
+    return {name: getattr(hit, name) for name in names} | {"tenant": hit.tenant} | reply | body
 
 
 def _row(hit: SearchHit) -> list[str]:
@@ -146,7 +146,8 @@ def _row(hit: SearchHit) -> list[str]:
         content = safe(f"to {hit.fields.get(RECIPIENT, UNKNOWN)}: {hit.reply}")
     elif hit.body is not None:
         content = truncate(format_payload(hit.body), MAX_PAYLOAD_LENGTH)
-    return [hit_phase(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]
+    label = with_name(hit.id, hit.name)
+    return [hit_phase(hit), safe(hit.queue), label, hit.tenant, format_time(hit.at), error, content]
 
 
 def _show(result: SearchResult, args: Any, nothing: str) -> None:

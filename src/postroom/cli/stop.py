@@ -9,6 +9,9 @@ import sys
 from typing import Any
 
 from postroom.base.text.printable import safe, show
+from postroom.brokers.base import Broker
+from postroom.errors import BrokerError, PostroomError
+from postroom.extensions.tenant_ids import refuse_without_tenant
 from postroom.operate.events.interventions import stop_running_event
 
 from .app_and_broker import broker_for
@@ -30,6 +33,16 @@ def run(args: Any) -> int:
             show(f"{safe(event)} is being stopped, and will be a dead letter")
         else:
             status = 1
-            reason = "it has ended, waits in the queue, or runs in a batch"
+            reason = _explain_failure(broker, args.name, event)
             show(f"no worker can stop {safe(event)} of {args.name}: {reason}", file=sys.stderr)
     return status
+
+
+def _explain_failure(broker: Broker, queue: str, event_id: str) -> str:
+    try:
+        refuse_without_tenant(broker, queue, event_id)
+    except BrokerError:
+        raise
+    except PostroomError as refusal:
+        return safe(str(refusal))
+    return "it has ended, waits in the queue, or runs in a batch"

@@ -62,6 +62,7 @@ class RunningEventReport(Struct, frozen=True):
     stack: str = ""  # only for a long-running handler that does not hang in C code
     progress: Progress | None = None
     name: str = ""
+    tenant: str = ""
 
 
 class Occupant(Struct, frozen=True):
@@ -75,7 +76,7 @@ class Occupant(Struct, frozen=True):
 class HeldEventReport(Struct, frozen=True):
     """A consumer's answer about an event that it holds. ``running`` is true once the handler has started. ``attempt``
     counts from 1. ``error`` is the error of the previous attempt, if any. Only the answer to a ``DetailsQuestion``
-    has the fields after ``progress``."""
+    has the fields from ``consumer`` to ``log``."""
 
     running: bool
     attempt: int
@@ -86,6 +87,7 @@ class HeldEventReport(Struct, frozen=True):
     payload: str = ""  # its beginning, with secrets masked
     execution: RunningEventReport | None = None  # of the event or its batch, if an executor runs it
     log: list[tuple[float, str, str]] = []  # the time, level and text of its latest lines
+    tenant: str = ""
 
 
 class LimitReport(Struct, frozen=True):

@@ -29,6 +29,8 @@ TENANT: Final = "tenant"
 """The application's own header that names a tenant. Read it with ``tenants.tenant_of``."""
 TENANT_SCHEMA: Final = "postroom-tenant-schema"
 """The schema of django-tenants in which the event was published. It is empty for the public one."""
+TENANCY: Final = (TENANT, TENANT_SCHEMA)
+"""The headers that make up a tenant."""
 FAIR_KEY: Final = "postroom-fair-key"
 """The key whose events take turns with those of other keys."""
 ORDER_BY: Final = "postroom-order-by"

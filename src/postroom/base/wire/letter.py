@@ -4,13 +4,15 @@ from msgspec import Struct
 
 from . import headers as h
 from .message import Headers, Message
+from .tenants import tenant_of
 
 
 class _LetterNames(Struct, frozen=True, kw_only=True):
-    """Keeps ``name`` and ``step`` optional, and out of the positional arguments of the subclasses."""
+    """Keeps these fields optional, and out of the positional arguments of the subclasses."""
 
     name: str = ""
     step: str = ""
+    tenant: str = ""
 
 
 class Letter(_LetterNames, frozen=True):
@@ -40,4 +42,5 @@ def letter(message: Message, headers: Headers) -> Letter:
         first_failed=h.moment(headers, h.FIRST_FAILED),
         name=h.name_of(headers),
         step=h.step_of(headers),
+        tenant=str(tenant_of(headers)),
     )

@@ -10,6 +10,7 @@ from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.message import Headers
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import RecordedStep
+from postroom.base.wire.tenants import NO_TENANT, Tenant, tenant_of
 
 CUT_OFF: Final = "it was cut off by a shutdown"
 """Begins the error of an attempt that had not finished when its consumer's grace period ended."""
@@ -60,6 +61,9 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     duration and a ``pid``.
 
     ``reply`` is the mail server's answer to an attempt to send a mail.
+
+    ``tenant`` is kept whatever the ``DetailRule`` says, and also in a stream. It may name a person, so ``erase``
+    removes it with the details.
     """
 
     queue: str
@@ -86,6 +90,7 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     final: str = ""
     headers: Headers | None = None
     reply: str = ""
+    tenant: Tenant = NO_TENANT
 
     @property
     def has_failed(self) -> bool:
@@ -122,9 +127,9 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
 
     @property
     def has_details(self) -> bool:
-        """Whether the attempt has anything that may quote its payload."""
+        """Whether the attempt has a tenant, or anything that may quote its payload."""
         texts = self.error or self.fields or self.log or self.traceback or self.step or self.timeline or self.reply
-        return bool(texts) or self.payload is not None
+        return bool(texts) or self.payload is not None or self.tenant != NO_TENANT
 
 
 def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
@@ -193,6 +198,12 @@ def _values(value: Any, path: list[str], depth: int = 0) -> Iterator[str]:
         text = storable(value) if isinstance(value, str) else msgspec.json.encode(value).decode()
         if len(text) <= MAX_VALUE_LENGTH:
             yield text
+
+
+def storable_tenant(headers: Headers) -> Tenant:
+    """Returns the ``RecordedAttempt.tenant`` of an event with these headers."""
+    tenant = tenant_of(headers)
+    return Tenant(storable(tenant.name), storable(tenant.schema)) if tenant else NO_TENANT
 
 
 def storable(text: str) -> str:

@@ -23,7 +23,17 @@ MAX_ID_FIELDS: Final = 20
 MAX_ID_CALL_BYTES: Final = 500
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_CALL_HEADERS: Final = (h.VERSION, h.CALL, h.CALL_DETAILS, h.URGENT, h.PRIORITY, h.TIMEOUT, h.HARD_TIMEOUT, *h.LOCALE)
+_CALL_HEADERS: Final = (
+    h.VERSION,
+    h.CALL,
+    h.CALL_DETAILS,
+    h.URGENT,
+    h.PRIORITY,
+    h.TIMEOUT,
+    h.HARD_TIMEOUT,
+    *h.LOCALE,
+    *h.TENANCY,
+)
 _PLAIN_ENVELOPE: Final = ("task", "args", "kwargs", "priority", "run_after")
 """The fields of a call of Django's tasks. Celery's calls also have headers and a canvas, which may be private."""
 _TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage", "sentry-trace")
@@ -61,8 +71,8 @@ class DetailRule(Struct, frozen=True, omit_defaults=True):
         return self.level is DetailLevel.ALL or (self.level is DetailLevel.FAILURES and attempt.has_failed)
 
     def has_only_ids(self, payload: Any, headers: Headers) -> bool:
-        """Returns whether a call with these ``call_headers`` consists of ids that are kept anyway. To keep it whole
-        then reveals nothing more, and lets it be run again."""
+        """Returns whether a call with these ``call_headers`` consists of ids and a tenant, which are kept anyway.
+        To keep it whole then reveals nothing more, and lets it be run again."""
         if not self.finds_ids or headers.keys() - _CALL_HEADERS:
             return False
         if not isinstance(payload, dict):

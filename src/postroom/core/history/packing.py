@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.tenants import Tenant
 from postroom.brokers.segments import BUCKETS, Segment, range_key
 from postroom.errors import BrokerError
 
@@ -84,6 +85,15 @@ def value_key(value: str) -> str:
     return f"\0value {value.casefold()}"
 
 
+def tenant_key(name: str) -> str:
+    return f"\0tenant {name.casefold()}"
+
+
+def tenant_keys(tenant: Tenant) -> set[str]:
+    """Returns the search keys for a tenant's name, its schema, and both as they are displayed."""
+    return {tenant_key(name) for name in (tenant.name, tenant.schema, str(tenant)) if name}
+
+
 def parent_key(event_id: str) -> str:
     return f"\0parent {event_id}"
 
@@ -108,7 +118,7 @@ def _id_range(attempts: Sequence[RecordedAttempt]) -> tuple[str, str]:
 
 def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
     """Returns the sorted CRC-32 hashes of the attempts' search keys, as one byte string for each bucket. The keys are
-    the ids themselves, and those for outcomes, names, parents, field values and ``DETAILS``."""
+    the ids themselves, and those for outcomes, names, parents, tenants, field values and ``DETAILS``."""
     keys = {attempt.id for attempt in attempts}
     for outcome, name in {(attempt.outcome, attempt.name) for attempt in attempts}:
         keys |= {kind_key(outcome, None), kind_key(None, name), kind_key(outcome, name)}
@@ -116,6 +126,8 @@ def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
     detailed_attempts = [attempt for attempt in attempts if attempt.has_details]
     if detailed_attempts:
         keys.add(DETAILS)
+        for tenant in {attempt.tenant for attempt in detailed_attempts}:
+            keys |= tenant_keys(tenant)
         keys |= {
             value_key(value)
             for attempt in detailed_attempts

@@ -23,7 +23,7 @@ from postroom.base.wire.steps import StepReport, base_name
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
 
-from .attempt import LogLine, RecordedAttempt, storable
+from .attempt import LogLine, RecordedAttempt, storable, storable_tenant
 from .details import MAX_ID_CALL_BYTES, NO_DETAILS, DetailRule, call_headers
 from .log_tail import latest_lines
 from .store import HistoryStore
@@ -116,6 +116,7 @@ class HistoryRecorder:
             if not h.are_usual(headers):
                 attempt.attempt += h.number(headers, h.ATTEMPTS)
                 attempt.name = h.name_of(headers)
+                attempt.tenant = storable_tenant(headers)
                 attempt.parent_queue, attempt.parent_id = h.parent_of(headers)
                 if h.STEP in headers and (options.role or role_by_name(queue)) is QueueRole.STEPS:
                     attempt.step = base_name(h.checkpoint_of(headers))

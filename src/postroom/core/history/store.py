@@ -23,6 +23,7 @@ from postroom.base.wire.message import Message, new_id, time_in_id
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import RecordedStep
 from postroom.base.wire.stream import RECENT_SUFFIX
+from postroom.base.wire.tenants import NO_TENANT
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
 from postroom.core.runtime.runtime import current, new_broker
@@ -88,6 +89,7 @@ class HistoryStore:
         id: str | None = None,
         value: str | None = None,
         field: str | None = None,
+        tenant: str | None = None,
         parent: str | None = None,
         queues: Collection[str] | None = None,
         outcome: str | None = None,
@@ -98,9 +100,9 @@ class HistoryStore:
         limit: int = 100,
     ) -> list[RecordedAttempt]:
         """Returns the latest attempts that match all given filters, newest first. ``value`` is the whole value of
-        any field whose path ends in ``field``, in any case. ``parent`` is the id of the event that published
-        them. ``before`` is the ``cursor`` of the previous page's last attempt. See ``gaps`` before you conclude that
-        there are no others."""
+        any field whose path ends in ``field``, in any case. ``tenant`` is a tenant's name or schema, in any case.
+        ``parent`` is the id of the event that published them. ``before`` is the ``cursor`` of the previous page's
+        last attempt. See ``gaps`` before you conclude that there are no others."""
         if self.options.url == HISTORY_OFF or limit < 1:
             return []
         since = max(since, self._horizon())
@@ -113,6 +115,8 @@ class HistoryStore:
             key: str | None = id
         elif stored_value is not None:
             key = packing.value_key(stored_value)
+        elif tenant is not None:
+            key = packing.tenant_key(tenant)
         elif parent is not None:
             key = packing.parent_key(parent)
         elif outcome is not None or name is not None:
@@ -127,6 +131,9 @@ class HistoryStore:
                     attempts = [attempt for attempt in attempts if get_attribute(attempt) == wanted]
             if stored_value is not None:
                 attempts = [attempt for attempt in attempts if _has_value(attempt, field, stored_value)]
+            if tenant is not None:
+                tenant_key = packing.tenant_key(tenant)
+                attempts = [attempt for attempt in attempts if tenant_key in packing.tenant_keys(attempt.tenant)]
             attempts = [attempt for attempt in attempts if since <= attempt.ended <= until]
             if not before:
                 return attempts
@@ -233,7 +240,7 @@ class HistoryStore:
             yield from self._scan([packing.DETAILS, value])
             return
         digest = _digest(value)
-        for attempt in self._scan([packing.value_key(digest), value]):
+        for attempt in self._scan([packing.value_key(digest), packing.tenant_key(value), value]):
             for texts in attempt.fields.values():
                 texts[:] = [value if text == digest else text for text in texts]
             yield attempt
@@ -260,7 +267,7 @@ class HistoryStore:
         raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
 
     def erase(self, matches: Callable[[RecordedAttempt], bool], dry_run: bool = False) -> list[RecordedAttempt]:
-        """Removes the fields, payload, log, error, traceback and steps of the attempts that have any and that
+        """Removes the tenant, fields, payload, log, error, traceback and steps of the attempts that have any and that
         ``matches`` selects. Returns these attempts as they were, and with ``dry_run`` changes nothing. That they have
         run stays on record. It also works if the history has been turned off."""
         if not self.keeps_details:
@@ -452,6 +459,7 @@ def _without_details(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
         step="",
         timeline=(),
         reply="",
+        tenant=NO_TENANT,
     )
 
 
@@ -461,6 +469,7 @@ def _conceal_attempt(attempt: RecordedAttempt) -> RecordedAttempt:
     bare = _without_details(attempt, _conceal_error(attempt))
     bare.fields = {path: [_digest(value) for value in values] for path, values in attempt.fields.items()}
     bare.step = attempt.step
+    bare.tenant = attempt.tenant
     bare.reply = status_of(attempt.reply)
     bare.timeline = tuple(map(_conceal_step, attempt.timeline))
     return bare

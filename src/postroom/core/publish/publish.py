@@ -245,9 +245,9 @@ def refuse_async(name: str, twin: str, connection: Any) -> None:
 # Sending
 
 
-def publish_json(route: Route[Any], data: Any, options: PublishOptions, original: Headers | None = None) -> str:
+def publish_json(route: Route[Any], data: Any, options: PublishOptions) -> str:
     """Publishes JSON that somebody has typed, as ``content_of_json`` reads it, and returns the event's id."""
-    message = message_of(route, content_of_json(route, data, original), options)
+    message = message_of(route, content_of_json(route, data), options)
     send(route, [message], options)
     return message.id
 
@@ -402,9 +402,9 @@ def _replace_former_job(broker: Broker, queue: str, replacement: Message) -> Non
 def surrounded(
     queue: str, messages: Sequence[Message], publish: Callable[[], None], fixed_headers: Headers | None = None
 ) -> None:
-    """Calls ``publish`` inside the ``around_publish`` of all extensions, which cannot change ``fixed_headers``.
-    Raises PostroomError if one of them has added a header that no broker would carry, or if a ``Draft`` cannot be
-    completed."""
+    """Calls ``publish`` inside the ``around_publish`` of all extensions, which cannot change ``fixed_headers``. If
+    these are given, they alone name the tenant. Raises PostroomError if an extension has added a header that no
+    broker would carry, or if a ``Draft`` cannot be completed."""
     extensions = current().extensions.select(Extension.around_publish)
     if not extensions or queue == CONTROLS:
         _complete_drafts(messages)
@@ -417,7 +417,10 @@ def surrounded(
             tenant = tenant_of(headers)
             if tenant.name and not tenant_of(message.headers).name:
                 message.headers[h.TENANT] = headers[h.TENANT]  # Middleware that knows no tenant does not remove one.
-            message.headers.update(fixed_headers or {})
+            if fixed_headers is not None:
+                for name in h.TENANCY:
+                    message.headers.pop(name, None)
+                message.headers.update(fixed_headers)
             check_headers(queue, message.headers)
             add_tenant_to_unique_key(message.headers, former=tenant)
         _complete_drafts(messages)

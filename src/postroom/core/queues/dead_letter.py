@@ -31,6 +31,7 @@ class DeadLetter(Letter, frozen=True):
         id: The job's id.
         name: The name with which it was enqueued, or empty.
         step: The step of a flow that has failed, or empty.
+        tenant: Its tenant's name or schema, or empty.
         body: The arguments, as they were stored.
         headers: The application's own headers.
         reason: Why it is a dead letter, as a sentence.

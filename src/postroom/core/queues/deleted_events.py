@@ -172,7 +172,7 @@ def _unread(event_id: str) -> Message:
 def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str, *, is_erasure: bool) -> None:
     import socket  # a process that only publishes does not need these
 
-    from postroom.core.history.attempt import RecordedAttempt, storable
+    from postroom.core.history.attempt import RecordedAttempt, storable, storable_tenant
     from postroom.core.history.recorder import set_details
     from postroom.core.history.store import store_of
 
@@ -190,6 +190,8 @@ def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str, 
         attempt.published = event.published
         attempt.name = h.name_of(event.headers)
         attempt.parent_queue, attempt.parent_id = h.parent_of(event.headers)
+        if not is_erasure:
+            attempt.tenant = storable_tenant(event.headers)
         if rules and event.body:
             set_details(attempt, rules.get(attempt.name, rules[""]), event.body, event.headers)
         attempts.append(attempt)

@@ -245,6 +245,7 @@ def _build_running_row(event: _ReportedEvent, user: Any) -> dict[str, Any]:
     return {
         "queue": report.queue,
         "event": running.event,
+        "tenant": running.tenant if with_payload else "",
         "call": describe_call(report.queue, running.name, body, with_payload=with_payload),
         "host": host,
         "executor": running.executor,

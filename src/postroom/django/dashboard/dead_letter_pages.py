@@ -73,9 +73,10 @@ def _redirect_to_list(time_range: TimeRange, **parameters: str) -> HttpResponse:
 
 def _build_group_row(group: LetterGroup, user: Any) -> dict[str, Any]:
     with_payload = may_see_payloads(user, group.queue)
-    _, _, latest_body = group.died[-1]
+    latest_body = group.died[-1].body
     return {
         "group": group,
+        "tenant": group.latest.tenant if with_payload else "",
         "reason": _format_group_reason(group, with_payload=with_payload),
         "call": describe_call(group.queue, group.latest.name, latest_body, with_payload=with_payload),
     }
@@ -147,9 +148,9 @@ def _render_group(
     with_payload = may_see_payloads(request.user, queue)
     call = describe_call(queue, group.latest.name, letter.body, with_payload=with_payload)
     rows: list[dict[str, Any]] = []
-    for event_id, died_at, body in reversed(group.died):
+    for event_id, died_at, body, tenant in reversed(group.died):
         row_call = describe_call(queue, group.latest.name, body, with_payload=with_payload)
-        rows.append({"id": event_id, "died_at": died_at, "call": row_call})
+        rows.append({"id": event_id, "died_at": died_at, "call": row_call, "tenant": tenant if with_payload else ""})
     context = {
         "call": call,
         "reason": _format_group_reason(group, with_payload=with_payload),

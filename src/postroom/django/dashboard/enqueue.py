@@ -22,7 +22,7 @@ from postroom.operate.events.enqueue import (
     rerun_obstacle,
     typed_message,
 )
-from postroom.operate.events.story import EventStory, event_story
+from postroom.operate.events.story import EventStory, event_story, refuse_missing_tenant
 
 from .monitor import get_monitor
 from .page import job_url, log, may_enqueue, may_see_payloads, page, record_action, render_page
@@ -71,6 +71,7 @@ def enqueue_form(request: HttpRequest, queue: str) -> HttpResponse:
     if "again" in request.GET:
         story = event_story(get_monitor().broker, queue, request.GET["again"], TIMEOUT)
         try:
+            refuse_missing_tenant(get_monitor().broker, story)
             form = _build_rerun_form(request, signatures, kept_call(story))
         except PostroomError as error:
             context = {"error": safe(str(error))}

@@ -17,16 +17,17 @@ from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import time_in_id
 from postroom.django.submissions import show_notice
-from postroom.errors import PostroomError
+from postroom.errors import BrokerError, PostroomError
 from postroom.extend import LogLine
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.dead import error_group_id, find_replacement
 from postroom.operate.events.follow import HISTORY_DELAY, StoryFollower
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.interventions import stop_running_event
+from postroom.operate.events.on_behalf import application_headers
 from postroom.operate.events.output import MAX_LENGTH as MAX_OUTPUT_LENGTH
 from postroom.operate.events.query import SearchQuery
-from postroom.operate.events.story import MAX_CHILDREN, EventStory, may_be_event
+from postroom.operate.events.story import MAX_CHILDREN, EventStory, may_be_event, refuse_missing_tenant
 from postroom.operate.events.words import describe_closure, hit_phase
 from postroom.operate.queue_names import require_queue
 
@@ -51,6 +52,13 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
     if request.method == "POST":
         return _stop(request, queue)
     story = read_story(request, queue, request.GET.get("id", "").strip())
+    try:
+        if "live" not in request.GET:
+            refuse_missing_tenant(get_monitor().broker, story)
+    except BrokerError:
+        raise
+    except PostroomError as refusal:
+        return render_page(request, "no_answer", safe(story.id), {"error": safe(str(refusal))}, queue, status=404)
     is_readable = cache(partial(may_see_payloads, request.user))
     with_payload = is_readable(queue)
     hit = story.now
@@ -153,7 +161,10 @@ def _build_private_details(story: EventStory, hit: SearchHit) -> dict[str, Any]:
         "is_payload_cut": story.body is None and len(story.displayed_body or b"") >= MAX_PAYLOAD_BYTES,
         "result": format_full_payload(story.result) if story.result else "",
         "fields": list(story.fields.items()),
-        "headers": [(name, value) for name, value in sorted(hit.headers.items()) if not name.startswith(h.PREFIX)],
+        "tenant": hit.tenant,
+        "headers": [
+            (name, value) for name, value in sorted(application_headers(hit.headers).items()) if name != h.TENANT
+        ],
         "traceback": traceback,
     }
 

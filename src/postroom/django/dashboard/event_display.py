@@ -1,5 +1,5 @@
 """Events and dead letters as the pages show them. Users who may not see payloads do not see errors and tracebacks
-either, because these may contain parts of them."""
+either, because these may contain parts of them. Nor do they see headers, such as the tenant."""
 
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -65,6 +65,7 @@ def _build_hit_row(hit: SearchHit, *, with_payload: bool, with_recipients: bool)
         "call": call,
         "flow": hit.id if hit.state == "flow" else hit.timer_of,
         "step": step,
+        "tenant": safe(hit.tenant) if with_payload else "",
         "parent_flow": safe(parent_flow_id),
         "error": truncate(error, PREVIEW_LENGTH),
         "traceback": traceback,
@@ -101,11 +102,12 @@ def build_letter_context(queue: str, message: Message, *, with_payload: bool) ->
     """
     letter = dead_letter_details(message)
     if not with_payload:
-        return {"letter": letter}
+        return {"letter": letter, "tenant": ""}
     payload = format_full_payload(message.body)
     may_edit = len(payload) <= MAX_PAYLOAD_LENGTH and is_editable(queue, message)
     return {
         "letter": letter,
+        "tenant": letter.tenant,
         "payload": payload,
         "editable_payload": _format_for_editing(message.body) if may_edit else "",
         "traceback": safe_lines(h.text(message.headers, h.TRACEBACK).rstrip()),

@@ -16,7 +16,7 @@ from postroom.base.wire.states import CancelOutcome
 from postroom.django.submissions import show_notice
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extend import Broker
-from postroom.extensions.flows.signals import has_flow, notify_flow
+from postroom.extensions.flows.signals import has_flow
 from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.dead import choose_dead_letters, error_group_id, requeue_dead_letters
@@ -31,6 +31,7 @@ from postroom.operate.events.flows import (
     FLOW_IS_RESUMING,
     Flow,
     find_flow,
+    notify_by_whole_id,
     rewind_to_step,
 )
 from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
@@ -117,7 +118,7 @@ def _apply_action(broker: Broker, queue: str, flow_id: str, action: str, form: Q
             return retry_delayed_event(broker, queue, flow_id)
         case "notify":
             value = parse(form.get("value", "").strip().encode() or b"null")
-            notify_flow(queue, flow_id, form.get("notification", ""), value)
+            notify_by_whole_id(queue, flow_id, form.get("notification", ""), value)
             return True
         case "stop":
             return bool(stop_running_event(broker, queue, flow_id))
@@ -148,7 +149,7 @@ def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str 
         details = _await_details(broker, queue, id_prefix)
     except BrokerError:
         raise
-    except PostroomError as error:  # Several ids have this prefix.
+    except PostroomError as error:  # Several ids have this prefix, or it leaves out the tenant.
         details = None
         context["lookup_error"] = str(error)
     if details is None:
@@ -180,7 +181,8 @@ def _await_details(broker: Broker, queue: str, id_prefix: str) -> FlowDetails | 
 
 
 def redact_flow(flow: Flow) -> Flow:
-    """Returns a copy of a flow without the message of its error, which may quote a payload."""
+    """Returns a copy of a flow without its tenant and its error's message, which may quote a payload."""
+    flow = structs.replace(flow, tenant="")
     if step := failed_step(flow.error):
         error_type = format_error(extract_exception(flow.error, step), with_payload=False)
         return structs.replace(flow, error=prefix_with_step(step, error_type))

@@ -90,9 +90,9 @@ def notify_flow(
         PostroomError: The id belongs to a tenant whom the caller has not named.
     """
     refuse_async("notify_flow", "anotify_flow", connection)
-    notification = _notification(queue, flow_id, name, value, notification_id)
+    notification = new_notification(queue, flow_id, name, value, notification_id)
     options = PublishOptions(outbox=outbox, using=using, connection=connection)
-    send(_signals_of(queue), [_message_of(queue, notification, options)], options)
+    send(signals_of(queue), [_message_of(queue, notification, options)], options)
 
 
 @joins_at_call
@@ -109,19 +109,19 @@ async def anotify_flow(
     """Works like ``notify_flow``, from async code. It takes the connections of ``aenqueue``."""
     import asyncio
 
-    notification = _notification(queue, flow_id, name, value, notification_id)
+    notification = new_notification(queue, flow_id, name, value, notification_id)
     options = PublishOptions(outbox=outbox, connection=connection)
     tenant = current_tenant()
     if needs_check(find_queue(queue).name, whole_id(flow_id, tenant), tenant):
         message = await asyncio.to_thread(_message_of, queue, notification, options)
     else:
         message = _message_of(queue, notification, options)
-    await asend(_signals_of(queue), [message], options)
+    await asend(signals_of(queue), [message], options)
 
 
 def _message_of(queue: QueueLike, notification: FlowNotification, options: PublishOptions) -> Message:
     """Returns the message for the flow of the caller's tenant. It blocks if the id ``needs_check``."""
-    route = _signals_of(queue)
+    route = signals_of(queue)
     name = find_queue(queue).name
     tenant = current_tenant()
     flow_id = whole_id(notification.flow, tenant)
@@ -140,7 +140,7 @@ def _message_of(queue: QueueLike, notification: FlowNotification, options: Publi
     return tenants_message_of(route, payload_for, options, refusal)
 
 
-def _notification(
+def new_notification(
     queue: QueueLike, flow_id: str, name: str, value: Any, notification_id: str | None
 ) -> FlowNotification:
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
@@ -170,7 +170,7 @@ def has_flow(queue: str) -> bool:
     return role_of(queue) is QueueRole.FLOW
 
 
-def _signals_of(queue: QueueLike) -> Route[Any]:
+def signals_of(queue: QueueLike) -> Route[Any]:
     """Returns the queue of a flow's signals. Raises UnknownQueue."""
     name = find_queue(queue).name
     if find_assignment(name) is None or not has_flow(name):

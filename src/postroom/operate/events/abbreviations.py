@@ -1,12 +1,20 @@
 """Decides whether a text stands for an id that begins with it.
 
 Commands accept the beginning of an id. But users choose ids such as ``user-1``, which are whole although other ids
-begin with them.
+begin with them. And a text that stops before the end of an id's tenant never stands for that id.
 """
+
+from collections.abc import Collection
+from typing import Final
 
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id, time_in_id
 from postroom.base.wire.states import EventState
+from postroom.base.wire.tenants import MARK, split_id
 from postroom.brokers.base import Broker
+from postroom.errors import PostroomError
+
+MAX_SHOWN: Final = 10
+"""How many whole ids an error lists."""
 
 
 def abbreviates(text: str, event_id: str) -> bool:
@@ -20,6 +28,24 @@ def abbreviates(text: str, event_id: str) -> bool:
     remainder, _, _ = event_id[len(text) - 1 :].partition("@")
     splits_final_number = len(remainder) > 1 and remainder.isdigit()
     return not splits_final_number
+
+
+def without_other_tenants(text: str, ids: Collection[str]) -> list[str]:
+    """Returns those of the ids that the text abbreviates for which it may stand, sorted. Raises PostroomError if that
+    would choose a tenant, even if there is only one."""
+    named_ids = sorted(event_id for event_id in ids if not _omits_tenant(text, event_id))
+    lacks_only_job = any(event_id == id_for_job(job_in_id(event_id), text) for event_id in named_ids)
+    if len(named_ids) == len(ids) or lacks_only_job:
+        return named_ids
+    shown = ", ".join(map(repr, sorted(ids)[:MAX_SHOWN])) + (" and others" if len(ids) > MAX_SHOWN else "")
+    raise PostroomError(
+        f"{text!r} does not say which tenant's job you mean. It is the beginning of {shown}: give a whole id"
+    )
+
+
+def _omits_tenant(text: str, event_id: str) -> bool:
+    _, label = split_id(event_id)
+    return bool(label) and len(text) < event_id.rindex(MARK + label) + len(MARK + label)
 
 
 def names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -> bool:

@@ -7,7 +7,7 @@ from typing import Final
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.base.wire.searched_fields import in_headers
+from postroom.base.wire.searched_fields import in_headers, in_tenant
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.recorder import MAX_PAYLOAD_BYTES
@@ -21,13 +21,14 @@ _SPLIT_ESCAPE: Final = re.compile(r"(\\\\)|(?:\\u[dD][89abAB]\w\w)?\\(?:u\w{0,4}
 
 
 def in_attempt(value: Value, attempt: RecordedAttempt) -> bool:
-    """Returns whether the history has the value in an attempt's fields, payload, headers, error, log or steps."""
+    """Returns whether the history has the value in an attempt's tenant, fields, call, error, log or steps."""
     for path, texts in attempt.fields.items():
         if any(value.in_field(path, text) for text in texts):
             return True
     return (
         (attempt.payload is not None and _in_payload(value, attempt.payload))
         or in_headers(value, attempt.headers or {})
+        or in_tenant(value, attempt.tenant)
         or value.in_text(attempt.error)
         or value.in_traceback(attempt.traceback)
         or any(value.in_text(line.text) for line in attempt.log)
@@ -73,6 +74,11 @@ def _complete_json(text: str) -> str:
 def _in_step(value: Value, step: RecordedStep) -> bool:
     texts = base_name(step.name), step.notification, step.error, *(part.error for part in step.parts)
     return any(map(value.in_text, texts))
+
+
+def tenant_names(value: Value) -> tuple[str, ...]:
+    """Returns the names under which the history may have the value as a tenant."""
+    return value.spellings if value.path in ((), (h.TENANT,)) else ()
 
 
 def event_fingerprint(queue: str, message: Message) -> bytes:

@@ -27,10 +27,9 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import Outcome
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.attempt import RecordedAttempt, storable_tenant
 from postroom.core.history.store import store_of
-from postroom.core.publish.messages import PublishOptions
-from postroom.core.publish.publish import publish_json
+from postroom.core.publish.messages import PublishOptions, content_of_json
 from postroom.core.queues import registry
 from postroom.core.queues.deleted_events import MAX_REPORTED
 from postroom.errors import PostroomError, WrongPayload
@@ -38,8 +37,9 @@ from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import find_results
 from postroom.operate.queue_names import existing_figures, known_queues
 
-from .abbreviations import abbreviates, names_another_event
+from .abbreviations import abbreviates, names_another_event, without_other_tenants
 from .contents import event_fingerprint
+from .on_behalf import message_on_behalf, publish_on_behalf
 from .time_range import ALL_TIME, TimeRange
 
 LetterChooser = Callable[[Message], bool]
@@ -49,6 +49,8 @@ REPLACED_BY: Final = "it was replaced by the edited job "
 """Precedes the new id in the last attempt of a dead letter that was edited and requeued."""
 MAX_COPIES: Final = 5
 """How many letters with the same id are shown."""
+MAX_CANDIDATES: Final = 20
+"""How many of the ids that begin with a prefix are collected."""
 MAX_LISTED: Final = 100
 """How many letters of a group are listed."""
 PREVIEW_SIZE: Final = 300
@@ -139,7 +141,7 @@ def find_dead_letters(
     """Returns the letters with these ids, by id: several if there are copies. The beginning of an id is enough if it
     is unique.
 
-    Raises PostroomError if a beginning fits no letter, or several."""
+    Raises PostroomError if a beginning fits no letter or several, or leaves out the tenant."""
     candidates: dict[str, dict[str, list[Message]]] = {prefix: {} for prefix in prefixes}
 
     def collect(_: str, message: Message) -> None:
@@ -164,8 +166,7 @@ def find_dead_letters(
 def _is_candidate(prefix: str, event_id: str, candidate_ids: Collection[str]) -> bool:
     if event_id == prefix or event_id in candidate_ids:
         return True
-    # Two ids are enough to know that the prefix is ambiguous.
-    return len(candidate_ids) < 2 and abbreviates(prefix, event_id)
+    return len(candidate_ids) < MAX_CANDIDATES and abbreviates(prefix, event_id)
 
 
 def _resolve_prefix(broker: Broker, queue: str, prefix: str, candidate_ids: Collection[str]) -> str:
@@ -177,10 +178,11 @@ def _resolve_prefix(broker: Broker, queue: str, prefix: str, candidate_ids: Coll
             f"queue {queue!r} has no dead letter whose id begins with {prefix!r}. To list them, run: "
             + shell_command(t"postroom dead list {queue}")
         )
+    candidate_ids = without_other_tenants(prefix, candidate_ids)
     if len(candidate_ids) > 1:
         raise PostroomError(
             f"several dead letters of queue {queue!r} begin with {prefix!r}, "
-            f"{' and '.join(sorted(candidate_ids))} among them: give more of the id"
+            f"{' and '.join(candidate_ids[:2])} among them: give more of the id"
         )
     (event_id,) = candidate_ids
     if names_another_event(broker, queue, prefix, event_id):
@@ -213,6 +215,7 @@ class LetterPreview(NamedTuple):
     id: str
     died: float | None
     body: bytes
+    tenant: str
 
 
 class LetterGroup(Struct):
@@ -248,7 +251,8 @@ def group_dead_letters(
             groups[queue, group_id] = group
             group.count += 1
             group.latest = latest
-            group.died.append(LetterPreview(latest.id, latest.died, masked_json(message.body)[:PREVIEW_SIZE]))
+            body = masked_json(message.body)[:PREVIEW_SIZE]
+            group.died.append(LetterPreview(latest.id, latest.died, body, latest.tenant))
 
     sweep(broker, queues, collect, progress)
     return list(groups.values())
@@ -310,17 +314,17 @@ def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: st
         data = parse_exactly(payload.encode())
     except BadBody as error:
         raise WrongPayload(f"this is not JSON: {error}") from error
-    user_headers = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
-    name = h.name_of(letter.headers) or None
-    options = PublishOptions(priority=h.priority(letter.headers), name=name, headers=user_headers, outbox=False)
-    event_id = publish_json(registry.find_route_of_event(queue, letter.headers), data, options, letter.headers)
+    route = registry.find_route_of_event(queue, letter.headers)
+    options = PublishOptions(priority=h.priority(letter.headers), name=h.name_of(letter.headers) or None)
+    message = message_on_behalf(route, content_of_json(route, data, letter.headers), options, letter.headers)
+    publish_on_behalf(route, message, options, letter.headers)
     drop_dead_letters(broker, [queue], with_id(letter.id))
     attempt = _describe_change(queue, letter, "dropped")
     attempt.final = Outcome.CANCELLED
-    attempt.error = REPLACED_BY + event_id
+    attempt.error = REPLACED_BY + message.id
     with suppress(PostroomError):  # The letter is replaced anyway, and the audit log says so too.
         store_of(broker).add([attempt])
-    return event_id
+    return message.id
 
 
 def find_replacement(attempts: Sequence[RecordedAttempt]) -> str:
@@ -425,5 +429,6 @@ def _describe_change(queue: str, message: Message, outcome: str) -> RecordedAtte
     attempt = RecordedAttempt(queue, message.id, time.time(), None, outcome, published=message.published)
     attempt.attempt = max(1, h.number(message.headers, h.ATTEMPTS))
     attempt.name = h.name_of(message.headers)
+    attempt.tenant = storable_tenant(message.headers)
     attempt.parent_queue, attempt.parent_id = h.parent_of(message.headers)
     return attempt

@@ -1,6 +1,5 @@
 """Enqueues a job by hand, and runs a finished one again with the arguments that the history has kept."""
 
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -17,7 +16,6 @@ from postroom.base.wire.states import EventState
 from postroom.base.wire.tenants import tenant_of, whole_id
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.publish.messages import PublishOptions, content_of_json, message_of, nearest_priority
-from postroom.core.publish.publish import delay_in_broker, deliver, surrounded
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError
@@ -25,6 +23,7 @@ from postroom.extensions.calls.arguments import Arguments
 from postroom.extensions.calls.definition import JobDefinition
 
 from .dead import find_replacement
+from .on_behalf import application_headers, message_on_behalf, publish_on_behalf
 from .story import EventStory
 
 
@@ -39,8 +38,11 @@ class KeptCall(Struct, frozen=True):
 
     @property
     def context(self) -> Headers:
-        """The application's own headers, such as the tenant."""
-        return {name: value for name, value in self.headers.items() if not name.startswith(h.PREFIX)}
+        """The application's own headers and the tenant, for display."""
+        context = application_headers(self.headers)
+        if tenant := tenant_of(self.headers):
+            context[h.TENANT] = str(tenant)
+        return context
 
 
 def declared_jobs(queue: str) -> list[JobDefinition]:
@@ -154,17 +156,10 @@ def typed_message(route: Route[Any], payload: Any, options: PublishOptions, orig
         priority=None if options.urgent else nearest_priority(route, h.priority(headers)),
         timeout=h.moment(headers, h.TIMEOUT),
         hard_timeout=h.moment(headers, h.HARD_TIMEOUT),
-        headers=original.context,
     )
-    message = message_of(route, content_of_json(route, payload, headers), options)
+    message = message_on_behalf(route, content_of_json(route, payload, headers), options, headers)
     if whole_id(message.id, tenant_of(headers), route.job) == original.id:
         raise PostroomError(f"job {original.id} of {route.name} is run again as a new job: give another id, or none")
-    if h.TENANT_SCHEMA in headers:
-        message.headers[h.TENANT_SCHEMA] = headers[h.TENANT_SCHEMA]
-    for name in h.LOCALE:  # The job is for the original's user, not for the operator.
-        message.headers.pop(name, None)
-        if name in headers:
-            message.headers[name] = headers[name]
     if h.CALL_DETAILS in headers:
         message.headers[h.CALL_DETAILS] = _call_details(original, payload)
     return message
@@ -197,9 +192,7 @@ def _is_unedited(old_value: Any, new_value: Any, path: list[str]) -> bool:
 
 def publish_typed(route: Route[Any], message: Message, options: PublishOptions, original: KeptCall | None) -> None:
     """Publishes a ``typed_message`` at once, outside any transaction. Raises NotPublished and PublishUnknown."""
-    delay = delay_in_broker(route, [message], options)
-    fixed_headers = None if original is None else original.context  # Middleware knows only the operator's tenant.
-    surrounded(route.name, [message], partial(deliver, route.name, [message], delay), fixed_headers)
+    publish_on_behalf(route, message, options, None if original is None else original.headers)
 
 
 def describe_enqueue(queue: str, job_id: str, original: KeptCall | None = None) -> str:

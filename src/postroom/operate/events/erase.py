@@ -46,6 +46,7 @@ from postroom.operate.held_back import is_anything_held_back
 from postroom.operate.queue_names import known_queues
 
 from . import audit, dead
+from .contents import tenant_names
 from .erase_callers import describe_later_records, find_callers, parent_flow
 from .erase_history import HistorySearch
 
@@ -452,6 +453,10 @@ class _CoreEraser:
                     self._erasure.counts[f"search results in the history of {attempt.queue}"] += 1
                 if self._delete:
                     store.mark_erased(self._value.plain)
+            if not store.keeps_details and any(
+                store.find(tenant=name, limit=1) for name in tenant_names(self._value)
+            ):
+                left.append(f"The value names a tenant, which the history in {store.where} keeps until it expires.")
             if store.find(id=self._value.plain, limit=1):
                 left.append("The value is the id of a job, which the history keeps until it expires.")
         with self._erasure.place("What a copied database holds back"):

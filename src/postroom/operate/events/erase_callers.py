@@ -5,8 +5,9 @@ from collections.abc import Iterator
 from postroom.base.settings import DetailLevel
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
-from postroom.base.wire.searched_fields import in_headers
+from postroom.base.wire.searched_fields import in_headers, in_tenant
 from postroom.base.wire.step_key import step_key_in
+from postroom.base.wire.tenants import tenant_of
 from postroom.brokers.base import Broker
 from postroom.core.history.details import call_headers
 from postroom.core.queues import registry
@@ -49,10 +50,16 @@ def parent_flow(message: Message) -> tuple[str, str] | None:
 def describe_later_records(callers: list[Caller], value: Value) -> list[str]:
     """Returns a sentence for each queue whose history may get the value when a caller ends."""
     queues = {queue for queue, message in callers if _may_be_recorded(queue, message, value)}
-    return [
+    sentences = [
         f"A job of {queue} has called erase, and the history may record the value among that job's arguments. "
         "Declare it with keep_details=False and without search_by, or erase again after it has ended."
         for queue in sorted(queues)
+    ]
+    tenant_queues = {queue for queue, message in callers if in_tenant(value, tenant_of(message.headers))}
+    return sentences + [
+        f"A job of {queue} has called erase for its own tenant, which the history records when that job ends. "
+        "Enqueue it without that tenant, or erase again after it has ended."
+        for queue in sorted(tenant_queues)
     ]
 
 

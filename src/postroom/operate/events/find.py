@@ -47,6 +47,7 @@ class FoundJob(Struct, frozen=True):
         state: ``delayed``, ``ready``, ``running``, ``waiting`` or ``dead``, as in ``JobStatus``.
         arguments: Its arguments by name, or the payload of a ``Queue``, as JSON data with secrets masked. None if
             they cannot be read.
+        tenant: Its tenant's name or schema, or ``name/schema`` if it has both. It is empty if there is no tenant.
     """
 
     id: str
@@ -54,6 +55,7 @@ class FoundJob(Struct, frozen=True):
     name: str
     state: JobState
     arguments: Any
+    tenant: str = ""
 
 
 class FoundJobs(Struct, frozen=True):
@@ -230,7 +232,8 @@ class _JobFinder:
         if hit.id not in self._jobs and len(self._jobs) >= self._limit:
             self._has_more = True
         else:
-            self._jobs[hit.id] = FoundJob(hit.id, hit.queue, hit.name, state, self._filter.stored_arguments(hit))
+            arguments = self._filter.stored_arguments(hit)
+            self._jobs[hit.id] = FoundJob(hit.id, hit.queue, hit.name, state, arguments, hit.tenant)
 
 
 def _job_state(hit: SearchHit) -> JobState | None:

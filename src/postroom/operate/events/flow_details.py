@@ -21,6 +21,7 @@ from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.steps import RecordedStep
+from postroom.base.wire.tenants import tenant_of
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.store import store_of
@@ -30,6 +31,7 @@ from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS, failed_step
 from postroom.extensions.results.flow_rows import require_flow_rows
 from postroom.extensions.results.outcomes import stored_outcome
 from postroom.extensions.results.states import ENDED
+from postroom.extensions.tenant_ids import refuse_without_tenant
 
 from .calls import DisplayedCall, describe_call
 from .flows import (
@@ -149,6 +151,7 @@ class FlowEvent(Struct, frozen=True):
     progress: Progress | None = None
     name: str = ""
     step: str = ""
+    tenant: str = ""
 
     @property
     def where(self) -> str:
@@ -226,8 +229,11 @@ def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
     if flow is None:
         event = _find_event(broker, queue, prefix, is_dead=False)
         if event is None:
-            return _inspect_ended_flow(broker, queue, prefix, flow=None)
-        flow = Flow(queue, prefix, state="running", since=None)
+            details = _inspect_ended_flow(broker, queue, prefix, flow=None)
+            if details is None:
+                refuse_without_tenant(broker, queue, prefix)
+            return details
+        flow = Flow(queue, prefix, state="running", since=None, tenant=event.tenant)
     elif flow.state not in UNFINISHED_FLOW_STATES:
         details = _inspect_ended_flow(broker, queue, flow.id, flow)
         return details and structs.replace(details, result=_read_result(broker, flow))
@@ -343,7 +349,7 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
         return FlowDetails(flow, steps=[], event=None, gap=NOT_RECORDED, details_advice=advice)
     if flow is None:
         state: StateName = "done" if final_attempt.ending == "done" else "cancelled"
-        flow = Flow(queue, flow_id, state, since=final_attempt.ended)
+        flow = Flow(queue, flow_id, state, since=final_attempt.ended, tenant=str(final_attempt.tenant))
     no_steps_reason = "" if final_attempt.timeline else "It has run no step, or its steps were erased."
     return FlowDetails(
         flow,
@@ -361,7 +367,7 @@ def _find_event(broker: Broker, queue: str, flow_id: str, *, is_dead: bool) -> F
     report = broker.look_in_hand(queue, flow_id)
     if report is not None:
         state = EventState.RUNNING if report.running else EventState.IN_HAND
-        return FlowEvent(state, error=report.error, progress=report.progress)
+        return FlowEvent(state, error=report.error, progress=report.progress, tenant=report.tenant)
     event = broker.find(queue, flow_id)
     if is_dead and event is not None and event.state is EventState.DELAYED:
         # This is the timer of a sleep that was cancelled or rewound.
@@ -378,6 +384,7 @@ def _find_event(broker: Broker, queue: str, flow_id: str, *, is_dead: bool) -> F
         traceback=h.text(headers, h.TRACEBACK),
         name=h.name_of(headers),
         step=h.step_of(headers),
+        tenant=str(tenant_of(headers)),
     )
 
 

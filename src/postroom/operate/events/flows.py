@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import islice
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -16,6 +16,7 @@ from postroom.base.text.printable import safe
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import Phase
+from postroom.base.wire.tenants import tenant_of
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.lines.closures import stored_rules
@@ -32,13 +33,16 @@ from postroom.extensions.flows.machine import FollowUp, RewindInput, template
 from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
 from postroom.extensions.flows.pauses import PauseTarget, inherited_targets, own_targets
 from postroom.extensions.flows.record import NOTIFIED, FlowRecord, begun_in, stored_in, taken_in
+from postroom.extensions.flows.signals import new_notification, signals_of
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.flow_rows import FlowRows, count_by_state, require_flow_rows
 from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import FlowState
 from postroom.extensions.tenant_ids import find_id, refuse_unless_found
 
-from .abbreviations import abbreviates, names_another_event
+from .abbreviations import abbreviates, names_another_event, without_other_tenants
+from .on_behalf import publish_without_tenant
+from .recorded_tenant import recorded_tenant
 
 MAX_CANDIDATES: Final = 100
 """How many of the flows whose ids begin with a prefix are examined."""
@@ -82,6 +86,8 @@ class Flow(Struct):
         cancelling: Whether it was cancelled, and has yet to compensate.
         turn: How often it has restarted.
         pause: Which pause keeps it from starting its next step, in words. It is empty if there is none.
+        tenant: Its tenant, as in ``FoundJob``. That of an ended flow with a random id is known as long as the history
+            has the flow.
     """
 
     queue: str
@@ -96,6 +102,7 @@ class Flow(Struct):
     cancelling: bool = False
     turn: int = 0
     pause: str = ""
+    tenant: str = ""
 
     @property
     def age(self) -> float | None:
@@ -211,6 +218,12 @@ def _read_checkpoints(store: FlowStore, flow_id: str, record: FlowRecord) -> lis
     return checkpoints
 
 
+def notify_by_whole_id(queue: str, flow_id: str, name: str, value: Any) -> None:
+    """Does what ``notify_flow`` does, but at once, and whatever the caller's tenant is."""
+    route = signals_of(queue)
+    publish_without_tenant(route, route.content(new_notification(queue, flow_id, name, value, None)))
+
+
 def count_flows(
     broker: Broker, queues: Sequence[str], states: Sequence[StateName] = UNFINISHED_FLOW_STATES
 ) -> dict[str, dict[StateName, int]]:
@@ -260,7 +273,7 @@ def flows_by_state(
         elif state is FlowState.RUNNING:
             rows |= requeued_rows
         for flow_id, row in islice(rows.items(), limit):
-            flows.append(_flow_from_row(flow_rows, queue, flow_id, row, describe_pause))
+            flows.append(_flow_from_row(broker, flow_rows, queue, flow_id, row, describe_pause))
     return flows
 
 
@@ -302,7 +315,12 @@ def pause_describer(broker: Broker, queue: str) -> Callable[[Message | None], st
 
 
 def _flow_from_row(
-    flow_rows: FlowRows, queue: str, flow_id: str, row: ResultRow, describe_pause: Callable[[Message | None], str]
+    broker: Broker,
+    flow_rows: FlowRows,
+    queue: str,
+    flow_id: str,
+    row: ResultRow,
+    describe_pause: Callable[[Message | None], str],
 ) -> Flow:
     record = stored_in(row).record
     flow = Flow(
@@ -313,6 +331,10 @@ def _flow_from_row(
         cancelling=bool(record.cancellation),
         turn=record.turn,
     )
+    if record.event is None:
+        flow.tenant = recorded_tenant(broker, queue, flow_id)
+    else:
+        flow.tenant = str(tenant_of(record.event.headers))
     if flow.state in ("running", "waiting", "sleeping"):
         flow.pause = describe_pause(record.event)
     if row.state == FlowState.RUNNING:
@@ -333,15 +355,16 @@ def _flow_from_row(
 
 def find_flow(broker: Broker, queue: str, prefix: str) -> Flow | None:
     """Returns the flow with this id, or the only unfinished one whose id this abbreviates. None if there is none, or
-    if it has done no step. Raises PostroomError if there are several."""
+    if it has done no step. Raises PostroomError if there are several, or if the text leaves out the tenant."""
     flow_rows = require_flow_rows(broker, queue)
     row = flow_rows.one(prefix)
     if row is not None:
-        return _flow_from_row(flow_rows, queue, prefix, row, pause_describer(broker, queue))
+        return _flow_from_row(broker, flow_rows, queue, prefix, row, pause_describer(broker, queue))
     candidates = flow_rows.find_unfinished_ids(prefix, MAX_CANDIDATES)
     ids = [flow_id for flow_id in candidates if abbreviates(prefix, flow_id)]
     if not ids or names_another_event(broker, queue, prefix, ids[0]):
         return None
+    ids = without_other_tenants(prefix, ids)
     if len(ids) > 1:
         examples = f"{safe(ids[0])} and {safe(ids[1])} among them"
         raise PostroomError(f"several flows of {queue!r} begin with {prefix!r}, {examples}: give more of the id")

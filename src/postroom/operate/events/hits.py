@@ -10,6 +10,7 @@ from postroom.base.wire.mail import MAIL_QUEUES, RECIPIENT, read_envelope, reply
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.retries import awaits_retry
 from postroom.base.wire.states import EventState, Outcome
+from postroom.base.wire.tenants import tenant_of
 from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.extensions.flows.searching import starting_event
@@ -68,6 +69,7 @@ class SearchHit(Struct):
     is_cancelled: bool = False
     reply: str = ""
     """What the mail server has last answered, if the event is a mail."""
+    tenant: str = ""
 
     @property
     def time_label(self) -> str:
@@ -94,6 +96,7 @@ def event_hit(queue: str, event: InspectedEvent) -> SearchHit:
         headers=headers,
         timer_of=flows.flow_id_of_timer(queue, message),
         step=h.step_of(headers),
+        tenant=str(tenant_of(headers)),
     )
     if not hit.timer_of:  # Without its timer, a flow's wait would never time out.
         hit.mark = event_fingerprint(queue, message)
@@ -132,6 +135,7 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
         ending=attempt.ending,
         is_cancelled=attempt.final_outcome is Outcome.CANCELLED,
         reply=attempt.reply,
+        tenant=str(attempt.tenant),
     )
 
 

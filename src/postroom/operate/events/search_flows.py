@@ -3,6 +3,7 @@
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import Outcome, Phase
+from postroom.base.wire.tenants import tenant_of
 from postroom.errors import PostroomError
 from postroom.extensions.flows.searching import in_kept, starting_event
 from postroom.extensions.locate import recorded_drop
@@ -12,6 +13,7 @@ from postroom.extensions.results.states import FlowState
 
 from . import flows
 from .hits import SearchHit, flow_fingerprint
+from .recorded_tenant import recorded_tenant
 from .search_run import MIN_READ, SearchRun
 from .state_filter import FLOWS
 
@@ -88,7 +90,11 @@ def add_flows_without_event(run: SearchRun) -> None:
             body=event.body or None,
             detail=flows.STATES[FlowState(flow.row.state)],
             mark=flow_fingerprint(flow),
+            tenant=str(tenant_of(event.headers)),
         )
         if key in run.dropped_flows:
             hit.detail = Outcome.DROPPED
         run.add_hit(hit)
+        is_listed = bool(run.result.hits) and run.result.hits[-1] is hit
+        if is_listed and not flow.is_unfinished_flow:
+            hit.tenant = recorded_tenant(run.broker, flow.queue, flow.event)

@@ -21,7 +21,7 @@ from postroom.core.queues.roles import role_of
 from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError
 
-from .contents import in_attempt
+from .contents import in_attempt, tenant_names
 from .hits import SearchHit, event_hit, finished_hit
 from .search_gaps import abbreviate_queues, describe_gaps
 from .search_run import EventKey, SearchRun
@@ -139,6 +139,7 @@ class HistorySearch:
             attempts += self._look_up(id=event_id)
         attempts += filter(self._contains_text, recent_attempts)
         attempts += self._find_by_field()
+        attempts += self._find_by_tenant()
         self._report_limits_of_index(has_older=len(recent_attempts) >= RECENT)
         return attempts
 
@@ -153,6 +154,12 @@ class HistorySearch:
             matches = self._look_up(value=text, field=path, **filters)
             attempts += [match for match in matches if match.ended > store_of(self._run.broker).erased_at(text)]
         return [attempt for attempt in attempts if self._query.finds_by_field(attempt.queue)]
+
+    def _find_by_tenant(self) -> list[RecordedAttempt]:
+        attempts = []
+        for name in tenant_names(self._run.value):
+            attempts += self._look_up(tenant=name)
+        return [attempt for attempt in attempts if self._query.readable(attempt.queue)]
 
     def _look_up(self, **filters: Any) -> list[RecordedAttempt]:
         """Returns enough attempts from the index to fill the result, and to know whether there are more."""

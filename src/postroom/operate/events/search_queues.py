@@ -1,7 +1,7 @@
 """The part of a search that reads the ready, delayed, running and dead events.
 
 A consumer names at most 100 running events of a queue, and only the first of a batch. The others cannot be told from
-prefetched ones. On RabbitMQ, running events are found only by id and name, and prefetched ones not at all.
+prefetched ones. On RabbitMQ, running events are found only by id, name and tenant, and prefetched ones never.
 """
 
 import time
@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.formatting import pluralize
-from postroom.base.policy.report import MAX_RUNNING, ConsumerReport
+from postroom.base.policy.report import MAX_RUNNING, ConsumerReport, RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState, Phase
@@ -294,7 +294,7 @@ class QueueSearch:
             for attempt in report.running:
                 key = report.queue, attempt.event
                 if not self._broker.shows_events:
-                    self._match_by_id_and_name(report.queue, attempt.event, attempt.name)
+                    self._match_reported_event(report.queue, attempt)
                 hit = self._held_hits.get(key)
                 if hit is not None:
                     running_keys.add(key)
@@ -303,10 +303,11 @@ class QueueSearch:
                     hit.mark = b""
         return running_keys
 
-    def _match_by_id_and_name(self, queue: str, event_id: str, name: str) -> None:
-        message = Message(event_id, b"", {h.NAME: name}, 0.0)
-        if self._run.matches(queue, message, is_readable=False):
-            self._held_hits[queue, event_id] = SearchHit(queue, event_id, EventState.RUNNING, at=None, name=name)
+    def _match_reported_event(self, queue: str, report: RunningEventReport) -> None:
+        message = Message(report.event, b"", {h.NAME: report.name, h.TENANT: report.tenant}, 0.0)
+        if self._run.matches(queue, message, is_readable=self._run.query.readable(queue)):
+            hit = SearchHit(queue, report.event, EventState.RUNNING, at=None, name=report.name, tenant=report.tenant)
+            self._held_hits[queue, hit.id] = hit
 
     def _report_unnamed_events(self, queues: set[str], consequence: str) -> None:
         self._run.add_gap(

@@ -22,14 +22,16 @@ from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.extensions.locate import EventFacts, find_closure, locate
 from postroom.extensions.results.outcomes import stored_outcome
+from postroom.extensions.tenant_ids import refuse_without_tenant
 from postroom.operate.queue_names import known_queues
 
-from .abbreviations import abbreviates
+from .abbreviations import abbreviates, without_other_tenants
 from .calls import DisplayedCall, describe_call
 from .dead import find_replacement
 from .hits import SearchHit, event_hit, finished_hit
 from .output import OutputTail, read_output
 from .query import SearchQuery, SearchResult
+from .recorded_tenant import recorded_tenant
 from .search import search_events
 from .search_gaps import describe_gaps, outbox_gaps
 from .search_run import EventKey
@@ -152,6 +154,8 @@ def event_story(
         story.gaps += outbox_gaps(queue)
         return story
     story.now = hits[0]
+    if story.now.state == HISTORY and not story.now.tenant:
+        story.now.tenant = recorded_tenant(broker, queue, event_id)
     if children is None or facts.outcome is not None:
         # The search for children gets the remaining time, but between a quarter and a half of the whole.
         seconds_left = min(seconds / 2, max(seconds / 4, deadline - time.monotonic()))
@@ -230,6 +234,7 @@ def _held_hit(broker: Broker, story: EventStory, held: HeldEventReport) -> Searc
         hit = event_hit(story.queue, event)
     else:
         hit = SearchHit(story.queue, story.id, EventState.RUNNING, None, held.name, held.attempt, held.error)
+        hit.tenant = held.tenant
     if held.running:
         hit.at = None if held.execution is None else time.time() - held.execution.seconds
         hit.host = held.consumer
@@ -303,7 +308,7 @@ def _final_hits(story: EventStory, facts: EventFacts) -> list[SearchHit]:
 
 def find_event_story(broker: Broker, queue: str, prefix: str, seconds: float) -> EventStory:
     """Returns the story of the event whose id is this text, or else begins with it. ``queue`` may be empty. Raises
-    PostroomError if there are several."""
+    PostroomError if there are several, or if the text leaves out the tenant."""
     keys = sorted(_find_by_index(broker, queue, prefix) or _find_by_search(broker, queue, prefix, seconds))
     if len(keys) > 1:
         examples = " and ".join(f"{event_id!r} of {name}" for name, event_id in keys[:2])
@@ -314,8 +319,16 @@ def find_event_story(broker: Broker, queue: str, prefix: str, seconds: float) ->
         queue, event_id = keys[0]
         return event_story(broker, queue, event_id, seconds)
     if queue:
-        return event_story(broker, queue, prefix, seconds)
+        story = event_story(broker, queue, prefix, seconds)
+        refuse_missing_tenant(broker, story)
+        return story
     return _story_of_unknown_event(broker, prefix)
+
+
+def refuse_missing_tenant(broker: Broker, story: EventStory) -> None:
+    """Raises PostroomError if the story has found no event, and tenants have its id."""
+    if story.now is None and may_be_event(story.queue, story.id):
+        refuse_without_tenant(broker, story.queue, story.id)
 
 
 def _story_of_unknown_event(broker: Broker, event_id: str) -> EventStory:
@@ -350,7 +363,8 @@ def _find_by_search(broker: Broker, queue: str, prefix: str, seconds: float) -> 
         exact_keys = _find_by_stored_outcome(broker, queue, prefix)
     if exact_keys:
         return exact_keys
-    return {(hit.queue, hit.id) for hit in hits if abbreviates(prefix, hit.id)}
+    ids = without_other_tenants(prefix, {hit.id for hit in hits if abbreviates(prefix, hit.id)})
+    return {(hit.queue, hit.id) for hit in hits if hit.id in ids}
 
 
 def _find_by_stored_outcome(broker: Broker, queue: str, event_id: str) -> set[EventKey]:

@@ -14,12 +14,12 @@ from postroom.core.consumer.schedules.schedule_publisher import (
     ScheduleRecordKind,
     schedule_stream_name,
 )
-from postroom.core.publish.messages import PublishOptions
-from postroom.core.publish.publish import publish_json
+from postroom.core.publish.messages import content_of_json
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, did_you_mean
+from postroom.operate.events.on_behalf import publish_without_tenant
 
 MAX_SUGGESTED: Final = 1000
 """Among how many schedules of a store a misspelt name is looked for."""
@@ -98,7 +98,8 @@ def run_schedule_now(name: str, stored_only: bool = False) -> str:
         queue for queue, assignment in registry.assignments().items() if assignment.schedule is not None
     ]
     if name in periodic_queues and not stored_only:
-        return publish_json(registry.find_route(name), msgspec.to_builtins(Tick(datetime.now(UTC))), PublishOptions())
+        route = registry.find_route(name)
+        return publish_without_tenant(route, content_of_json(route, msgspec.to_builtins(Tick(datetime.now(UTC)))))
     stores = current().extensions.select(Extension.schedules)
     for store in reversed(stores):
         if store.find_schedule(name) is not None:

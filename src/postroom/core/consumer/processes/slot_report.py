@@ -5,6 +5,7 @@ from typing import Final
 from postroom.base.policy.checks import long_running_threshold
 from postroom.base.policy.report import RunningEventReport
 from postroom.base.wire.headers import name_of
+from postroom.base.wire.tenants import tenant_of
 
 from .executor_process import ExecutorProcess
 from .workload import BusySlot
@@ -23,6 +24,7 @@ def report_slot(executor: ExecutorProcess, slot: BusySlot, mean: float | None) -
         stack=executor.stacks.latest.get(slot.event, "") if runs_long(slot, mean) else "",
         progress=slot.event.progress,
         name=name_of(message.headers),
+        tenant=str(tenant_of(message.headers)),
     )
 
 

@@ -9,6 +9,7 @@ from msgspec import Struct, json, structs
 from postroom.base.policy.report import MAX_PAYLOAD_BYTES, ConsumerReport, HeldEventReport, RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.tenants import tenant_of
 from postroom.brokers.merged_reports import merged
 from postroom.brokers.questions import (
     Answer,
@@ -71,6 +72,7 @@ class QuestionResponder(Struct, frozen=True, kw_only=True):
             attempt=h.number(headers, h.ATTEMPTS) + 1,
             error=h.text(headers, h.LAST_ERROR),
             progress=event.progress,
+            tenant=str(tenant_of(headers)),
         )
         return self._with_details(status, event) if isinstance(question, DetailsQuestion) else status
 
