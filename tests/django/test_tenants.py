@@ -161,6 +161,31 @@ assert unittest.TextTestRunner().run(Draining("test_it")).wasSuccessful()
 
 
 @pytest.mark.slow
+def test_an_eager_job_runs_in_a_schema_that_its_test_has_not_committed(site: Tenants) -> None:
+    site.runs(
+        """
+import unittest
+from django.test import TestCase
+from postroom.testing import PostroomMixin
+
+class Eager(PostroomMixin, TestCase):
+    eager = True
+
+    def test_it(self):
+        sql("CREATE SCHEMA fresh; CREATE TABLE fresh.shop_owner AS SELECT 1 AS id, 'fresh' AS name")
+        Client.objects.bulk_create([Client(schema_name="fresh")])
+        with schema_context("fresh"):
+            tenant = connection.tenant
+            parent.enqueue("fresh")
+            assert connection.tenant is tenant
+
+assert unittest.TextTestRunner().run(unittest.TestSuite([Eager("test_it")])).wasSuccessful()
+"""
+    )
+    assert site.places("fresh") == ["child", "child through async_to_sync", "child without outbox"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("interface", ["asgi", "wsgi"])
 def test_an_async_view_enqueues_for_the_tenant_of_its_request(site: Tenants, interface: str) -> None:
     site.runs(
