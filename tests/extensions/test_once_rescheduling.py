@@ -249,7 +249,7 @@ def test_an_id_that_has_succeeded_runs_once_more_if_it_is_rescheduled(trials, po
 def test_replace_is_refused_without_an_id_and_for_a_flow(trials):
     with pytest.raises(PostroomError, match="replace=True needs the job_id"):
         trials.plain.with_options(replace=True).enqueue("first")
-    with pytest.raises(PostroomError, match="reschedule a job that enqueues the flow"):
+    with pytest.raises(PostroomError, match="cancel it, and enqueue its id again"):
         trials.steps.with_options(job_id="trial-7", replace=True).enqueue("first")
 
 
@@ -270,54 +270,50 @@ def test_a_blocked_id_is_dropped_from_its_batch_alone(trials, postroom):
 
 @pytest.mark.parametrize("delay", [0, 60])
 @pytest.mark.parametrize("way", WAYS)
-def test_a_flow_that_has_begun_keeps_its_id_and_says_so(trials, postroom, caplog, way, delay):
+def test_a_flow_that_has_begun_is_followed_by_the_new_one(trials, postroom, caplog, way, delay):
     trials.sleeper.with_options(job_id="trial-7").enqueue("first")
     postroom.advance(1)
     reschedule(trials, "sleeper", way, "trial-7", "second", delay)
     postroom.advance(1)
-    assert trials.sleeper.status("trial-7").phase == "cancelled"
+    assert trials.sleeper.status("trial-7").phase == ("scheduled" if delay else "sleeping")
     postroom.advance(2 * HOUR)
-    assert (names(trials), trials.sleeper.status("trial-7").phase) == (["first"], "cancelled")
-    assert "sleeper trial-7 does not start" in caplog.text
+    assert (names(trials), trials.sleeper.status("trial-7").phase) == (["first", "second"], "succeeded")
+    assert [record.message for record in caplog.records if record.levelname == "WARNING"] == []
 
 
-def test_a_flow_that_comes_too_late_is_reported_but_a_duplicate_is_not(trials, postroom, caplog):
-    kind = "steps"
-    job_id = f"late-{kind}"
-    for call in ("first", "duplicate"):
-        getattr(trials, kind).with_options(job_id=job_id).enqueue(call)
-        postroom.advance(1)
-    assert "another id" not in caplog.text
-    reschedule(trials, kind, "no transaction", job_id, "second", 60)
+@pytest.mark.parametrize("way", WAYS)
+def test_a_flow_that_has_succeeded_keeps_its_id_despite_a_cancellation(trials, postroom, way):
+    trials.steps.with_options(job_id="trial-7").enqueue("first")
+    postroom.advance(1)
+    reschedule(trials, "steps", way, "trial-7", "second", 60)
     postroom.advance(HOUR)
-    assert names(trials) == ["first"]
-    assert caplog.text.count("with another id") == 1
-
-
-def test_the_id_of_a_flow_that_has_ended_as_cancelled_is_not_shown_as_scheduled(trials, postroom, caplog):
-    trials.sleeper.with_options(job_id="trial-7").enqueue("first")
-    postroom.advance(1)
-    trials.sleeper.cancel("trial-7")
-    postroom.advance(1)
-    assert "does not start" not in caplog.text
-    trials.sleeper.with_options(job_id="trial-7", delay=HOUR).enqueue("second")
-    assert trials.sleeper.status("trial-7").phase == "cancelled"
-    postroom.advance(2 * HOUR)
-    assert caplog.text.count("sleeper trial-7 does not start") == 1
+    assert (names(trials), trials.steps.status("trial-7").phase) == (["first"], "succeeded")
 
 
 @pytest.mark.slow
-def test_each_broker_frees_the_id_of_a_job_but_not_of_a_flow_that_has_begun(anywhere, deployed):
+@pytest.mark.parametrize("way", ["no transaction", "session"])
+def test_each_broker_frees_the_id_of_a_flow_that_has_begun(anywhere, deployed, way):
     anywhere.consumer("--all", app=APP)
-    deployed.sleeper.with_options(job_id="trial-7").enqueue("flow")
-    anywhere.until(lambda: deployed.sleeper.status("trial-7").phase == "sleeping")
+    calls = ["first", "second", "third"]
+    for call in calls:
+        reschedule(deployed, "sleeper", way, "trial-7", call, 0)
+        anywhere.until(lambda call=call: call in names(deployed))
+        anywhere.until(lambda: deployed.sleeper.status("trial-7").phase == "sleeping")
+    reschedule(deployed, "sleeper", way, "trial-7", "never", HOUR)
+    anywhere.until(lambda: deployed.sleeper.status("trial-7").phase == "scheduled")
+    assert deployed.sleeper.cancel("trial-7") is True
+    anywhere.until(lambda: deployed.sleeper.status("trial-7").phase == "cancelled")
+    assert names(deployed) == calls
+
+
+@pytest.mark.slow
+def test_each_broker_frees_the_id_of_a_job_that_runs_once(anywhere, deployed):
+    anywhere.consumer("--all", app=APP)
     deployed.once.with_options(job_id="trial-7", delay=HOUR).enqueue("first")
-    for job in (deployed.sleeper, deployed.once):
-        assert job.cancel("trial-7") is True
-        job.with_options(job_id="trial-7", delay=1).enqueue("second")
-    anywhere.until(lambda: "sleeper trial-7 does not start" in anywhere.log())
+    assert deployed.once.cancel("trial-7") is True
+    deployed.once.with_options(job_id="trial-7", delay=1).enqueue("second")
     anywhere.until(lambda: deployed.once.status("trial-7").phase == "succeeded")
-    assert names(deployed) == ["flow", "second"]
+    assert names(deployed) == ["second"]
 
 
 @pytest.mark.slow

@@ -307,6 +307,26 @@ def test_a_flow_of_0_11_is_cancelled_only_by_its_tenant(postroom, shop):
             shop.approve.result("order-7")
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_cancelled_flow_frees_the_id_of_its_tenant(postroom, shop, has_ended):
+    enqueue_as_0_11(shop.approve, "acme", "old")
+    enqueue(shop.approve, "globex", "other")
+    postroom.drain()
+    for call in ("second", "third"):
+        with set_tenant("acme"):
+            assert shop.approve.cancel("order-7") is True
+        if has_ended:
+            postroom.drain()
+        enqueue(shop.approve, "acme", call)
+        postroom.drain()
+    with set_tenant("acme"):
+        notify_flow(shop.approve, "order-7", "answer", "yes")
+        assert shop.approve.result("order-7") == "acme:yes"
+    assert sorted(shop.calls()) == ["acme:old", "acme:second", "acme:third", "acme:yes", "globex:other"]
+    with set_tenant("globex"):
+        assert shop.approve.status("order-7").phase == "waiting"
+
+
 @pytest.mark.parametrize("kind", ["once", "sell"])
 def test_what_has_ended_under_0_11_is_found_and_does_not_run_again(postroom, shop, kind):
     job = getattr(shop, kind)

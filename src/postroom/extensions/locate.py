@@ -30,7 +30,8 @@ from postroom.extend import (
     store_of,
 )
 
-from .flows.record import SUSPENDED, stored_in
+from .flows.later_starts import find_new_start
+from .flows.record import SUSPENDED, StoredFlow, stored_in
 from .flows.signals import has_flow
 from .results.flow_rows import require_flow_rows
 from .results.outcomes import stored_outcome, stores_outcomes
@@ -192,6 +193,11 @@ def recorded_drop(broker: Broker, queue: str, flow_id: str) -> EventFacts | None
 
 def _in_stores(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     stored = stored_outcome(broker, queue, event_id)
+    if (cancelled := _cancelled_flow(stored)) is not None:
+        start = find_new_start(broker, require_flow_rows(broker, queue), event_id, cancelled)
+        stored = stored_outcome(broker, queue, event_id)  # The new flow may have begun meanwhile.
+        if start is not None and _cancelled_flow(stored) is not None:
+            return _from_start(start)
     # A flow ignores further events with its id. A job's dead letter may have been requeued, or its id reused.
     if stored is not None and stored.is_flow and stored.row.state in (*SUSPENDED, *ENDED):
         return _from_row(broker, queue, event_id, stored)
@@ -203,6 +209,21 @@ def _in_stores(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     if stored is None or _was_requeued(broker, queue, event_id, stored):
         return None
     return _from_row(broker, queue, event_id, stored)
+
+
+def _cancelled_flow(stored: StoredOutcome | None) -> StoredFlow | None:
+    """Returns the state of a cancelled flow, unless its compensation has died. Until that is dealt with, no new flow
+    begins, so the dead letter is what users must see."""
+    if stored is None or not stored.is_flow or stored.row.state == FlowState.DEAD:
+        return None
+    flow = stored_in(stored.row)
+    return flow if flow.is_cancelled else None
+
+
+def _from_start(start: InspectedEvent) -> EventFacts:
+    if start.state is EventState.DELAYED:
+        return EventFacts(start.state, due=start.due, found=start)
+    return EventFacts(EventState.READY, found=InspectedEvent(EventState.READY, start.message))
 
 
 def _was_requeued(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) -> bool:

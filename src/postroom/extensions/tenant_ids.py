@@ -11,7 +11,7 @@ from msgspec import structs
 from postroom.base.system.threads import call_with_timeout
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import job_in_id, may_be_id
-from postroom.base.wire.states import CancelOutcome
+from postroom.base.wire.states import CancelOutcome, Outcome
 from postroom.base.wire.tenants import NO_TENANT, Tenant, is_chosen, split_id, tenants_range, whole_id
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import (
@@ -50,7 +50,8 @@ def find_id(broker: Broker, route: Route[Any], given_id: str, tenant: Tenant) ->
     old_id = former_id(broker, queue, event_id)
     if old_id is None or stored_outcome(broker, queue, event_id) is not None:
         return event_id
-    if not runs_once and broker.find(queue, event_id) is not None:
+    is_free = not runs_once or _is_cancelled_flow(broker, queue, old_id)
+    if is_free and broker.find(queue, event_id) is not None:
         return event_id
     return old_id
 
@@ -171,8 +172,14 @@ class TenantIds(Extension):
 
 
 def former_flow_id(broker: Broker, queue: str, flow_id: str) -> str | None:
-    """Does what ``former_id`` does, unless a flow has begun under the whole id."""
+    """Does what ``former_id`` does, unless a flow has begun under the whole id, or the former one has ended as
+    cancelled."""
     old_id = former_id(broker, queue, flow_id)
     if old_id is None or stored_outcome(broker, queue, flow_id) is not None:
         return None
-    return old_id
+    return None if _is_cancelled_flow(broker, queue, old_id) else old_id
+
+
+def _is_cancelled_flow(broker: Broker, queue: str, event_id: str) -> bool:
+    stored = stored_outcome(broker, queue, event_id)
+    return stored is not None and stored.is_flow and stored.outcome is Outcome.CANCELLED

@@ -248,6 +248,16 @@ def bury(site: Site, broker: Broker, queue: str, events: list[Message]) -> None:
     consumer.close()
 
 
+def test_delayed_events_are_cancelled_by_their_id_and_a_condition(site: Site, broker: Broker, queue: str) -> None:
+    broker.declare(queue)
+    events = [Message("a", b"1", {}, 1.0), Message("a", b"2", {}, 2.0), Message("b", b"3", {}, 1.0)]
+    broker.publish(queue, events, 3600, 30)
+    assert broker.cancel_delayed(queue, "a", lambda event: event.published < 2) == 1
+    left: list[bytes] = []
+    broker.browse(queue, EventState.DELAYED, lambda event: bool(left.append(event.message.body)))
+    assert sorted(left) == [b"2", b"3"]
+
+
 def test_each_dead_letter_meets_its_fate(site: Site, broker: Broker, queue: str) -> None:
     broker.declare(queue)
     assert broker.sweep_dead(queue, lambda letter: SweepAction.DROP) == {

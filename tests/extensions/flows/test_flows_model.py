@@ -36,7 +36,7 @@ from tests.extensions.flows.model.programs import (
     Wait,
 )
 from tests.extensions.flows.model.strategies import cases
-from tests.extensions.flows.model.world import play, play_all
+from tests.extensions.flows.model.world import SecondStartWorld, play, play_all
 
 BROKEN = Program((Step(), Step(behaviour="broken")))
 IDLE = 1000
@@ -159,6 +159,22 @@ def test_a_cancelled_fan_out_compensates_after_a_fault_at_any_point(how, blind, 
     assert sum("[" in where for where in played.steps) < 6
     ticks = range(played.ticks - cancel.after)
     play_all([(program, History((cancel, fault(after)), blind=blind)) for after in ticks])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [Crash, LostAnswer, Outage, Twice])
+def test_a_second_start_follows_a_cancelled_flow_after_a_fault_at_any_point(fault):
+    waits = Try((Wait(),), handler=(Step(), Sleep(), Step()), cancellation=True, reraise=True)
+    program = Program((Step(), waits, Step()))
+    (plain,) = play_all([(program, History())], SecondStartWorld)
+    assert sorted(plain.steps) == ["f/0.0", "f/0.1.except.0", "f/0.1.except.2", "g/0.0", "g/0.2"]
+    histories = [
+        History((fault(after),), seed=after * variant, blind=after % 2 == 1)
+        for after in range(0, plain.ticks, long_runs.size(3, 1))
+        for variant in range(long_runs.size(2, 8))
+    ]
+    for played in play_all([(program, history) for history in histories], SecondStartWorld):
+        assert sorted(played.steps) == sorted(plain.steps)
 
 
 @pytest.mark.medium

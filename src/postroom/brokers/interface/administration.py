@@ -67,6 +67,11 @@ class Administration(ABC):
         return 0
 
     @abstractmethod
+    def cancel_delayed(self, queue: str, event_id: str, which: Callable[[Message], bool]) -> int:
+        """Deletes those of the delayed events with this id that ``which`` selects, and returns their number. Raises
+        BrokerError."""
+
+    @abstractmethod
     def discard_items(self, queue: str, prefix: str) -> None:
         """Discards the items of a parallel step, given by their ``item_prefix``, that are delayed, ready or
         prefetched. They use no rate, and are neither logged nor recorded. It is idempotent. Raises BrokerError."""

@@ -315,6 +315,13 @@ class MemoryBroker(Broker):
             return CancelOutcome.UNCONFIRMED
         return CancelOutcome.TOO_LATE
 
+    def cancel_delayed(self, queue: str, event_id: str, which: Callable[[Message], bool]) -> int:
+        with self.lock:
+            delayed = self.queue(queue).delayed
+            count = len(delayed)
+            delayed[:] = [event for event in delayed if event.message.id != event_id or not which(event.message)]
+            return count - len(delayed)
+
     def discard_items(self, queue: str, prefix: str) -> None:
         self._discard_held_items(queue, prefix)
         if self.deletes_events:

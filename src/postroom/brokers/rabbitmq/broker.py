@@ -336,6 +336,9 @@ class RabbitMQBroker(Broker):
         delayed = self._delete_delayed(queue, which)
         return delayed + self._request(ready_events.delete_ready, self._reader, queue, which)
 
+    def cancel_delayed(self, queue: str, event_id: str, which: Callable[[Message], bool]) -> int:
+        return self._delete_delayed(queue, lambda event: event.id == event_id and which(event))
+
     def _delete_delayed(self, queue: str, which: Callable[[Message], bool]) -> int:
         has_delayed = self._request(delays.count) > 0
         return self._request(delayed_events.delete_delayed, self._reader, queue, which) if has_delayed else 0

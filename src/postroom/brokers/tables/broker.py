@@ -390,6 +390,14 @@ class TableBroker(Broker):
             total += delete(((number, message(*rest)) for number, held, *rest in rows if not held), delayed=False)
         return total
 
+    def cancel_delayed(self, queue: str, event_id: str, which: Callable[[Message], bool]) -> int:
+        total = 0
+        for *row, number, is_stored_as_delayed in self._rows(self.statements.with_id, queue, event_id):
+            event = _event_from_row(row)
+            if event.state is EventState.DELAYED and which(event.message):
+                total += len(self._delete_unheld(queue, [(number, event.message)], delayed=is_stored_as_delayed))
+        return total
+
     def discard_items(self, queue: str, prefix: str) -> None:
         self._discard_held_items(queue, prefix)  # This comes first, because consumers keep claiming meanwhile.
         self._delete_unheld_items(queue, prefix)

@@ -149,6 +149,8 @@ def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
         for attempt in witnessed:
             if attempt.final_outcome is Outcome.SUCCEEDED and attempt.published == latest.published:
                 return attempt
+            if attempt.ending:  # A flow that has ended as cancelled drops its further events.
+                return attempt if attempt.final_outcome is Outcome.CANCELLED else latest
     return latest
 
 

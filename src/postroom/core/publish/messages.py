@@ -78,8 +78,8 @@ def message_of(route: Route[Any], content: Content, options: PublishOptions = NO
 
 def _complete(route: Route[Any], options: PublishOptions, message: Message) -> None:
     give_id_to_tenant(route.name, _job_of(route, message.headers), message)
-    if take_cancelled(route.name, message.id):
-        message.headers[_replacement_header(route, options)] = True
+    if take_cancelled(route.name, message.id) and _can_supersede(route):
+        message.headers[h.SUPERSEDES] = True
 
 
 def tenants_message_of(
@@ -114,26 +114,28 @@ def plain_message_of(route: Route[Any], content: Content, options: PublishOption
         check_id(route.name, event_id)
     published = time_of_day.now() if options.event_id is None else time_of_day.distinct_now()
     if options.replace:
-        headers[_replacement_header(route, options)] = True
+        _check_replacement(route, options)
+        headers[h.SUPERSEDES] = True
     headers = _with_parent(route, event_id, headers)
     if route.has_keys:
         headers = _with_keys(route, content.body, headers)
     return Message(event_id, content.body, headers, published)
 
 
-def _replacement_header(route: Route[Any], options: PublishOptions) -> str:
-    """Returns the header of an event that reschedules another. A flow needs its other events once it has begun."""
+def _can_supersede(route: Route[Any]) -> bool:
+    """Returns whether an event may delete the others with its id. A flow needs them once it has begun."""
+    assignment = registry.find_assignment(route.name)
+    return assignment is None or assignment.role is QueueRole.JOB
+
+
+def _check_replacement(route: Route[Any], options: PublishOptions) -> None:
     if options.event_id is None:
         raise PostroomError(f"job {route.label!r}: replace=True needs the job_id of the job to replace")
-    assignment = registry.find_assignment(route.name)
-    if assignment is None or assignment.role is QueueRole.JOB:
-        return h.SUPERSEDES
-    if options.replace:
+    if not _can_supersede(route):
         raise PostroomError(
-            f"flow {route.label!r} cannot have replace=True, because it may have begun: reschedule a job that "
-            "enqueues the flow"
+            f"flow {route.label!r} cannot have replace=True, because it may have begun: cancel it, and enqueue its "
+            "id again"
         )
-    return h.REPLACES
 
 
 def messages_of(route: Route[Any], contents: Iterable[Content], options: PublishOptions) -> list[Message]:

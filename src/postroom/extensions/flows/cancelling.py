@@ -20,11 +20,10 @@ from postroom.errors import BrokerError
 from postroom.extend import Broker, CancelRequest, Ending, current, has_flows, send_messages
 from postroom.extend import broker as current_broker
 from postroom.extensions.results.results import find_results
-from postroom.extensions.results.states import NOT_ENDED
+from postroom.extensions.results.states import NOT_ENDED, FlowState
 
 from . import signals
 from .failure import FinalFailure
-from .machine import CancelInput
 from .messages import FlowCancellation, message_for
 from .record import stored_in
 from .store import FlowStore
@@ -65,6 +64,8 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
     if row is not None and row.state in NOT_ENDED:
         return signals.cancel_now(store, event_id, running=request.running, stored=stored_in(row))
     if row is not None and _is_flow(broker, queue):
+        if row.state == FlowState.CANCELLED:
+            return signals.cancel_now(store, event_id, running=request.running, stored=stored_in(row))
         return CancelOutcome.TOO_LATE  # An event that is left may still have to pass on the flow's result.
     outcome = proceed()
     if outcome is CancelOutcome.TOO_LATE:
@@ -74,9 +75,8 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
     row = results.one(event_id)
     if row is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
-        signal = message_for(FlowCancellation(event_id, running=request.running, repeat=True))
-        store.publish(store.signals, lambda: [signal])
-        store.apply(event_id, stored_in(row), CancelInput(signal.id))  # The flow could end before the signal arrives.
+        signal = FlowCancellation(event_id, running=request.running, repeat=True)
+        signals.send_cancellation(store, signal, stored_in(row))
     return outcome
 
 

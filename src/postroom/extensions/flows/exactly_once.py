@@ -10,6 +10,7 @@ from postroom.base.system.threads import new_lock
 from postroom.base.wire.step_key import StepKey
 from postroom.errors import HOW_TO_GIVE, DeclarationError, PostroomError
 from postroom.extend import ApplicationDatabase, AsyncBridge, InboxStore, current
+from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 
@@ -140,3 +141,14 @@ def forget(queue: str, flow: str, using: str | None, prefix: str = "") -> None:
     """Deletes the rows of a flow's steps in the application's database, or those whose name has this prefix."""
     if (database := current().database) is not None:
         Results(database.results(using), queue).forget_steps(flow, prefix)
+
+
+def forget_cancelled(queue: str, flow: str, using: str | None, is_unchanged: Callable[[], bool]) -> None:
+    """Does what ``forget`` does, but spares the rows of a new flow with the same id, which have other names.
+    ``is_unchanged`` returns whether that flow has yet to begin."""
+    if (database := current().database) is None:
+        return
+    rows = FlowRows(database.results(using), queue)
+    names = {row.step for row in rows.read_steps(flow) if row.state == StepState.STARTED}
+    if names and is_unchanged():
+        rows.forget_named_steps(flow, sorted(names))

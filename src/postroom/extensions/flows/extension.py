@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any
 
 from postroom.base.signals import Drop
+from postroom.base.system import time_of_day
 from postroom.base.system.threads import off_the_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -31,7 +32,7 @@ from postroom.extensions.results.states import ENDED, FlowState, StepState
 from . import cancelling, erasing, pauses, step_handler
 from .failure import FinalFailure, failure_of_burial
 from .lost_result import checkpoint_of
-from .machine import BuryInput, DropInput, FollowUp, token_of
+from .machine import BuryInput, DropInput, FollowUp, is_later_start, token_of
 from .signals import has_flow
 from .store import FlowStore
 from .timeline import final_timeline
@@ -61,7 +62,8 @@ class Flows(Extension):
         return handler
 
     def has_begun(self, queue: str, message: Message) -> bool:
-        return has_flow(queue) and off_the_loop(partial(FlowStore(queue).load, message.id)) is not None
+        stored = off_the_loop(partial(FlowStore(queue).load, message.id)) if has_flow(queue) else None
+        return stored is not None and not (stored.is_cancelled and is_later_start(stored, message))
 
     def admit(self, queue: str, message: Message) -> None:
         """Raises Drop for a step that is not needed, and Paused for one that belongs to something paused."""
@@ -112,9 +114,8 @@ class Flows(Extension):
             failure = FinalFailure("Cancelled", ending.reason)
             _discard(queue, BuryInput(event, "it was stopped"), failure, ending.steps, unless_cancelled=True)
         else:
-            _discard(
-                queue, DropInput(event), FinalFailure(_ERRORS.get(ending.cause, "Drop"), ending.reason), ending.steps
-            )
+            failure = FinalFailure(_ERRORS.get(ending.cause, "Drop"), ending.reason)
+            _discard(queue, DropInput(event, time_of_day.distinct_now()), failure, ending.steps)
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
         if request.erasure is not None:
@@ -147,7 +148,10 @@ def _discard(
             if report is not None and before is not None and before.state not in ENDED:
                 report.ending = "cancelled" if before.record.cancellation else "dropped"
                 report.timeline = final_timeline(store.results, event.id, before.record)
-            store.results.forget_steps(event.id)
+            if stored.state is FlowState.CANCELLED:
+                store.clean_up(event.id, stored)
+            else:
+                store.results.forget_steps(event.id)
     try:
         key = step_key_in(event)
     except ValueError:  # the header is absent or malformed, so no flow waits for this event

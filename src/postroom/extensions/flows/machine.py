@@ -32,6 +32,11 @@ while its delivery holds the lease; otherwise the event is postponed. ``RestartI
 compensated. ``BuryInput`` and ``DropInput`` count only for a responsible event, or without a row for a start. If the
 buried event has itself ended or suspended the flow, its action is repeated. A late copy of the first start does not
 resume a dead flow.
+
+A cancellation frees the id. Its time is the *cutoff*, and a start that was published after it is *new*. A new start
+takes CANCELLED to RUNNING, as another flow. Before that state, ``later_starts`` keeps it. Each further cancellation
+moves the cutoff, and so cancels the new starts before it. A cancellation that is older than the flow's start is
+ignored. A dropped flow frees its id too.
 """
 
 from enum import Enum, auto
@@ -86,8 +91,8 @@ class RestartInput(Struct, frozen=True):
 
 
 class AmendInput(Struct, frozen=True):
-    """The function continues, and has deleted the checkpoints in ``FlowRecord.forget``. With ``cancelled_at``, it is
-    about to raise EventCancelled at that operation."""
+    """The function continues, and has deleted any leftovers and the checkpoints in ``FlowRecord.forget``. With
+    ``cancelled_at``, it is about to raise EventCancelled at that operation."""
 
     lease: str
     cancelled_at: str = ""
@@ -103,14 +108,21 @@ class ReturnInput(Struct, frozen=True):
 
 
 class CancelInput(Struct, frozen=True):
-    """Somebody has cancelled the flow. ``request`` identifies the call. ``take_over`` is the lease of a runner that
-    is known not to execute the function now. With ``unborn``, a flow that has not begun is cancelled too.
-    ``interrupting_until`` is stored for a running flow that is not compensating yet. ``take_over`` resets it."""
+    """Somebody has cancelled the flow at the time ``at``. ``request`` identifies the call. ``take_over`` is the lease
+    of a runner that is known not to execute the function now. With ``unborn``, a flow that has not begun is cancelled
+    too. ``interrupting_until`` is stored for a running flow that is not compensating yet. ``take_over`` resets it."""
 
     request: str
+    at: float
     take_over: str | None = None
     unborn: bool = False
     interrupting_until: float = 0.0
+
+
+class CancelAgainInput(Struct, frozen=True):
+    """Somebody has cancelled the id of a cancelled flow at the time ``at``. That only moves the cutoff."""
+
+    at: float
 
 
 class RewindInput(Struct, frozen=True):
@@ -133,9 +145,10 @@ class BuryInput(Struct, frozen=True):
 
 
 class DropInput(Struct, frozen=True):
-    """An event is discarded without a result."""
+    """An event is discarded without a result, at the time ``at``."""
 
     event: Message
+    at: float
 
 
 Input = (
@@ -145,6 +158,7 @@ Input = (
     | AmendInput
     | ReturnInput
     | CancelInput
+    | CancelAgainInput
     | RewindInput
     | BuryInput
     | DropInput
@@ -163,6 +177,10 @@ def transition(stored: StoredFlow | None, arrived: Input) -> Transition:
             return _continued(stored, arrived)
         case CancelInput():
             return _cancelled(stored, arrived)
+        case CancelAgainInput():
+            if stored is not None and stored.is_cancelled:
+                stored = _with_cutoff(stored, arrived.at)
+            return stored, FollowUp.IGNORE
         case RewindInput():
             return _rewound(stored, arrived)
         case BuryInput() | DropInput():
@@ -172,7 +190,7 @@ def transition(stored: StoredFlow | None, arrived: Input) -> Transition:
 
 def token_of(event: Message) -> str:
     """Returns what identifies an event across its redeliveries, retries and requeues."""
-    return h.text(event.headers, h.RUNNER) or f"@{event.published!r}"
+    return h.text(event.headers, h.RUNNER) or f"@{event.published!r}{h.text(event.headers, h.COPY)}"
 
 
 def wake_up_token(record: FlowRecord, unique: str) -> str:
@@ -184,14 +202,41 @@ def holds(stored: StoredFlow, lease: str) -> bool:
     return stored.state is FlowState.RUNNING and stored.record.lease == lease
 
 
+def is_later_start(stored: StoredFlow, event: Message) -> bool:
+    """Returns whether the application has enqueued this event after the flow's own start, and after the cutoff. If
+    the flow is cancelled, that is a new start. A parent publishes its child again only to resume it."""
+    if h.RUNNER in event.headers or h.STEP in event.headers or stored.state is FlowState.DONE:
+        return False
+    return event.published > max(stored.cutoff, _start_time(stored)) and token_of(event) != stored.runner
+
+
+def began_after(stored: StoredFlow, moment: float) -> bool:
+    """Returns whether a cancellation at this moment was meant for an earlier flow with the same id."""
+    return not stored.is_cancelled and _start_time(stored) > moment
+
+
 def template(event: Message) -> Message:
     """Returns the copy of an event from which wake-ups are made. It has no past failures and no runner, and unless it
     is a request no expiry, because the flow has begun."""
-    obsolete = [h.RUNNER, h.GENERATION, h.PUT_OFF, h.LIFETIME]
+    obsolete = [h.RUNNER, h.COPY, h.GENERATION, h.PUT_OFF, h.LIFETIME]
     if h.REPLY_TO not in event.headers:
         obsolete.append(h.DEADLINE)
     headers = {name: value for name, value in h.for_requeue(event.headers).items() if name not in obsolete}
     return Message(event.id, event.body, headers, event.published)
+
+
+def _start_time(stored: StoredFlow) -> float:
+    return 0.0 if stored.record.event is None else stored.record.event.published
+
+
+def _with_cutoff(stored: StoredFlow, moment: float) -> StoredFlow:
+    cutoff = max(stored.cutoff, _start_time(stored), moment)
+    return replace(stored, record=replace(stored.record, cutoff=cutoff))
+
+
+def _ended_as_cancelled(stored: StoredFlow, runner: str) -> Transition:
+    cutoff = max(stored.cutoff, _start_time(stored))
+    return StoredFlow(FlowState.CANCELLED, runner, FlowRecord(cutoff=cutoff)), FollowUp.REPORT
 
 
 def _is_responsible(stored: StoredFlow, event: Message) -> bool:
@@ -209,13 +254,17 @@ def _delivered(stored: StoredFlow | None, arrived: DeliveryInput) -> Transition:
     if stored is None:
         if not is_start:
             return None, FollowUp.IGNORE
-        record = FlowRecord(arrived.queue, template(event), lease=arrived.lease, instance=arrived.lease)
-        return StoredFlow(FlowState.RUNNING, token, record), FollowUp.RUN
+        return _begun(arrived), FollowUp.RUN
+    is_new_start = stored.is_cancelled and is_later_start(stored, event)
+    if is_new_start and stored.state is FlowState.CANCELLED:
+        return _begun(arrived, cutoff=stored.cutoff, has_leftovers=True), FollowUp.RUN
     if stored.state in ENDED:
         return stored, FollowUp.REPORT
     record = stored.record
     if _is_responsible(stored, event):
         return _claimed(stored, arrived), FollowUp.RUN
+    if is_start and token != record.previous and _is_settled(stored, event):
+        return stored, FollowUp.IGNORE
     if stored.state in SUSPENDED:
         # The event that suspended the flow may have died before it armed it. It may also have been acknowledged
         # already, so it must not run the flow itself.
@@ -224,7 +273,7 @@ def _delivered(stored: StoredFlow | None, arrived: DeliveryInput) -> Transition:
     if not is_start:
         return stored, FollowUp.IGNORE
     if stored.state is FlowState.DEAD:
-        is_late_copy = record.event is not None and token == token_of(record.event)
+        is_late_copy = record.event is not None and event.published == record.event.published
         if is_late_copy:
             return stored, FollowUp.IGNORE
     elif not arrived.stalled:
@@ -238,6 +287,19 @@ def _delivered(stored: StoredFlow | None, arrived: DeliveryInput) -> Transition:
         # The parent may have corrected the arguments. The time still identifies the first start.
         resumed = replace(template(event), published=resumed.published)
     return _suspended(replace(stored, runner=token), Suspension(), event=resumed), FollowUp.ARM
+
+
+def _is_settled(stored: StoredFlow, start: Message) -> bool:
+    """Returns whether a start has nothing to do for the flow that has its id: it is cancelled, or it is parked."""
+    if h.COPY in start.headers or (h.STEP not in start.headers and start.published <= stored.cutoff):
+        return True
+    # A new start lets a compensation that has died try again.
+    return stored.is_cancelled and is_later_start(stored, start) and stored.state is not FlowState.DEAD
+
+
+def _begun(arrived: DeliveryInput, **changes: object) -> StoredFlow:
+    record = FlowRecord(arrived.queue, template(arrived.event), lease=arrived.lease, instance=arrived.lease)
+    return StoredFlow(FlowState.RUNNING, token_of(arrived.event), replace(record, **changes))
 
 
 def _claimed(stored: StoredFlow, arrived: DeliveryInput) -> StoredFlow:
@@ -270,19 +332,20 @@ def _suspended(stored: StoredFlow, suspension: Suspension, **changes: object) ->
 def _continued(stored: StoredFlow, arrived: SuspendInput | RestartInput | AmendInput | ReturnInput) -> Transition:
     record = stored.record
     if isinstance(arrived, AmendInput):
-        amended = replace(record, forget=[], cancelled_at=arrived.cancelled_at or record.cancelled_at)
+        cancelled_at = arrived.cancelled_at or record.cancelled_at
+        amended = replace(record, forget=[], has_leftovers=False, cancelled_at=cancelled_at)
         return replace(stored, record=amended), FollowUp.RUN
     if isinstance(arrived, SuspendInput):
         cancelled_at = record.cancelled_at or (arrived.suspension.operation if record.cancellation else "")
         return _suspended(stored, arrived.suspension, cancelled_at=cancelled_at), FollowUp.ARM
     if isinstance(arrived, RestartInput):
         if record.cancelled_at:
-            return StoredFlow(FlowState.CANCELLED, stored.runner), FollowUp.REPORT
+            return _ended_as_cancelled(stored, stored.runner)
         discarded = [(name, item) for name, item in record.discarded if item > arrived.taken.get(name, 0)]
         changes = {"event": arrived.event, "turn": record.turn + 1, "taken": arrived.taken, "discarded": discarded}
         return _suspended(stored, Suspension(), **changes), FollowUp.ARM
     if arrived.result is None:
-        return StoredFlow(FlowState.CANCELLED, stored.runner), FollowUp.REPORT
+        return _ended_as_cancelled(stored, stored.runner)
     source = arrived.note or stored.runner
     return StoredFlow(FlowState.DONE, source, result=arrived.result), FollowUp.REPORT
 
@@ -290,7 +353,10 @@ def _continued(stored: StoredFlow, arrived: SuspendInput | RestartInput | AmendI
 def _cancelled(stored: StoredFlow | None, arrived: CancelInput) -> Transition:
     if stored is None:
         return (StoredFlow(FlowState.CANCELLED) if arrived.unborn else None), FollowUp.IGNORE
-    if stored.state in ENDED:
+    if stored.state is FlowState.DONE or (began_after(stored, arrived.at) and not arrived.unborn):
+        return stored, FollowUp.IGNORE
+    stored = _with_cutoff(stored, arrived.at)
+    if stored.state is FlowState.CANCELLED:
         return stored, FollowUp.IGNORE
     record = stored.record
     if not record.cancellation:
@@ -328,6 +394,6 @@ def _discarded(stored: StoredFlow | None, arrived: BuryInput | DropInput) -> Tra
     if stored.state in ENDED or not _is_responsible(stored, arrived.event):
         return stored, FollowUp.IGNORE
     if isinstance(arrived, DropInput):
-        return StoredFlow(FlowState.CANCELLED, token), FollowUp.REPORT
+        return _ended_as_cancelled(stored if stored.is_cancelled else _with_cutoff(stored, arrived.at), token)
     record = replace(stored.record, step="", suspension=Suspension(), reason=arrived.reason)
     return StoredFlow(FlowState.DEAD, token, record), FollowUp.REPORT

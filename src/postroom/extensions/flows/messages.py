@@ -97,4 +97,4 @@ def message_for(signal: Signal, event_id: str | None = None, ordered: bool = Tru
     headers: Headers = {h.RUNNER: new_id()}
     if ordered:
         headers[h.KEY] = bounded_key(signal.flow)
-    return Message(event_id or new_id(), msgspec.json.encode(signal), headers, time_of_day.now())
+    return Message(event_id or new_id(), msgspec.json.encode(signal), headers, time_of_day.distinct_now())

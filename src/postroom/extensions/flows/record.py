@@ -15,6 +15,9 @@ from postroom.extensions.results.states import ENDED, FlowState, StepState
 NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""
 
+PARKED: Final = "!+"
+"""The step whose items are the rows of the module ``later_starts``."""
+
 BEGUN: Final = "!!"
 """The prefix of the row that reserves an idempotency key, which follows it."""
 
@@ -33,6 +36,9 @@ WAIT: Final = "wait_for "
 """The prefix of the checkpoint of a wait."""
 
 SUSPENDED: Final = (FlowState.WAITING, FlowState.SLEEPING)
+
+_CUTOFF: Final = " until "
+"""Separates the token from the cutoff in the ``source`` of a cancelled flow, whose body must be ``null``."""
 
 
 class SleepCall(Struct, frozen=True):
@@ -102,6 +108,11 @@ class FlowRecord(Struct, frozen=True, omit_defaults=True):
     """The id of the request that has cancelled the flow."""
     cancelled_at: str = ""
     """The operation that raises EventCancelled."""
+    cutoff: float = 0.0
+    """When this id was last cancelled, by the clock of the caller. Only a start that was published later can begin a
+    new flow. That flow keeps the cutoff."""
+    has_leftovers: bool = False
+    """Whether the rows of the cancelled flow that had this id are yet to be deleted."""
     interrupting_until: float = 0.0
     """Until this time, in seconds since the epoch, an interruption may be on its way. The flow does not compensate
     meanwhile, because the interruption would hit the compensation."""
@@ -144,6 +155,23 @@ class StoredFlow(Struct, frozen=True):
             return result
         return StoredValue(self.result)
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the flow has ended as cancelled, or has yet to compensate."""
+        return self.state is FlowState.CANCELLED or bool(self.record.cancellation)
+
+    @property
+    def cutoff(self) -> float:
+        """``FlowRecord.cutoff``. Release 0.11 and earlier have not stored it, so the flow's end stands in."""
+        if self.state is FlowState.CANCELLED:
+            return self.record.cutoff or self.version
+        return self.record.cutoff
+
+    def source(self) -> str:
+        if self.state is FlowState.CANCELLED and self.record.cutoff:
+            return f"{self.runner}{_CUTOFF}{self.record.cutoff!r}"
+        return self.runner
+
     def body(self) -> bytes:
         return self.result if self.state in ENDED else msgspec.json.encode(self.record)
 
@@ -155,6 +183,9 @@ def stored_in(row: ResultRow) -> StoredFlow:
     """Decodes a flow's own row. Release 0.2 stored a sleeping flow's time, or a dead flow's reason, as the
     body."""
     state = FlowState(row.state)
+    if state is FlowState.CANCELLED and _CUTOFF in row.source:
+        runner, _, cutoff = row.source.rpartition(_CUTOFF)
+        return StoredFlow(state, runner, FlowRecord(cutoff=float(cutoff)), version=row.at)
     if state in ENDED:
         return StoredFlow(state, row.source, result=row.body, version=row.at)
     match _decode(row.body):
@@ -166,6 +197,8 @@ def stored_in(row: ResultRow) -> StoredFlow:
             record = FlowRecord(reason=reason)
         case _:
             record = FlowRecord()
+    if record.cancellation and not record.cutoff:  # Release 0.11 or earlier has cancelled it.
+        record = msgspec.structs.replace(record, cutoff=row.at)
     return StoredFlow(state, row.source, record, version=row.at)
 
 

@@ -35,11 +35,12 @@ from postroom.extend import (
     tenants_message_of,
 )
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.extensions.tenant_ids import check_tenant, former_id, needs_check, refuse_unless_waiting
+from postroom.extensions.tenant_ids import check_tenant, former_flow_id, needs_check, refuse_unless_waiting
 
 from .fingerprint import details_in
 from .functions import as_json
-from .machine import CancelInput, FollowUp
+from .later_starts import find_new_start
+from .machine import CancelAgainInput, CancelInput, FollowUp, began_after, is_later_start
 from .messages import FlowCancellation, FlowNotification, Signal, Timeout, Timer, message_for
 from .record import NOTIFIED, FlowRecord, StoredFlow
 from .running_steps import interrupt_items
@@ -137,7 +138,9 @@ def _message_of(queue: QueueLike, notification: FlowNotification, options: Publi
         check_id(name, final_id)
         return msgspec.structs.replace(notification, flow=final_id)
 
-    return tenants_message_of(route, payload_for, options, refusal)
+    message = tenants_message_of(route, payload_for, options, refusal)
+    message.published = time_of_day.distinct_now()  # The time tells which of the flows with this id is meant.
+    return message
 
 
 def new_notification(
@@ -192,7 +195,7 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
             flow = store.call(partial(_flow_meant_by, store, flow, event))
             stored = None if flow == signal.flow else store.load(flow)
         notification = msgspec.structs.replace(signal, flow=flow)
-        _store_notification(store, stored, notification, signal.event_id or event.id)
+        _store_notification(store, stored, notification, signal.event_id or event.id, event.published)
     elif isinstance(signal, FlowCancellation):
         _receive_cancellation(store, stored, signal, event)
     elif stored is not None and stored.state is FlowState.WAITING and stored.record.lease == signal.lease:
@@ -227,15 +230,15 @@ def _flow_meant_by(store: FlowStore, flow: str, notification: Message) -> str:
         raise
     except PostroomError as error:
         raise Bury(f"it is for no flow, because {error}") from None
-    return former_id(store.broker, store.queue, flow) or flow
+    return former_flow_id(store.broker, store.queue, flow) or flow
 
 
 def _store_notification(
-    store: FlowStore, stored: StoredFlow | None, notification: FlowNotification, source: str
+    store: FlowStore, stored: StoredFlow | None, notification: FlowNotification, source: str, sent: float
 ) -> None:
-    """Stores a notification after the others of its name, and wakes the flow if it is ready. Nothing is stored if the
-    flow has ended, or has a notification of this name with the id ``source``."""
-    if stored is not None and stored.state in ENDED:
+    """Stores a notification after the others of its name, and wakes the flow if it is ready. Nothing is stored if it
+    comes too late, or the flow has a notification of this name with the id ``source``."""
+    if stored is not None and _is_too_late(stored, sent):
         return
     check_name(notification.name)
     flow = notification.flow
@@ -245,11 +248,24 @@ def _store_notification(
     while True:
         last, is_duplicate = store.results.last_item(flow, step, source)
         item = max(last, taken) + 1
-        if is_duplicate or store.results.add(flow, step, item, StepState.DONE, source, body, NOTIFICATION_RETENTION):
+        if is_duplicate or store.results.add(
+            flow, step, item, StepState.DONE, source, body, NOTIFICATION_RETENTION, at=sent
+        ):
             break  # otherwise a concurrent notification has taken this number
     latest = store.wake_if_ready(flow)
-    if latest is not None and latest.state in ENDED:  # it has ended meanwhile, and may have deleted its rows already
+    # It may have ended meanwhile, and have deleted its rows already.
+    if latest is not None and latest.state is FlowState.DONE:
         store.results.forget_named_steps(flow, [step])
+    elif latest is not None and latest.state is FlowState.CANCELLED and _is_too_late(latest, sent):
+        store.forget_cancelled(flow, latest.version, latest.cutoff)
+
+
+def _is_too_late(stored: StoredFlow, sent: float) -> bool:
+    """Returns whether a notification was sent to a flow that has ended. One that was sent after a cancellation may be
+    for the next flow with this id, which deletes those that are older than its start."""
+    if stored.state is FlowState.CANCELLED:
+        return sent <= stored.cutoff
+    return stored.state is FlowState.DONE or (bool(stored.cutoff) and began_after(stored, sent))
 
 
 def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:
@@ -273,19 +289,22 @@ def _receive_cancellation(
     if stored is None and signal.repeat:  # A transaction has cancelled the event in the broker.
         store.leave_tombstone(signal.flow)
         stored = store.load(signal.flow)
-    started = None if stored is None else stored.record.event
-    if not signal.child and started is not None and started.published > event.published:
-        is_the_same = stored is not None and stored.record.cancellation
-        if not is_the_same:
-            return  # the id was published again after the cancellation
-    if cancel(store, signal, event.id, stored) is not None and signal.repeat:
+    if stored is not None and not signal.child and began_after(stored, event.published):
+        return  # the id was published again after the cancellation
+    stored = cancel(store, signal, event, stored)
+    if stored is not None and stored.state is FlowState.CANCELLED:
+        store.start_next(signal.flow, stored)  # The broker's own cancellation may have deleted a later start.
+    elif stored is not None and stored.is_cancelled and signal.repeat:
         repeated = message_for(FlowCancellation(signal.flow), ordered=False)
+        repeated.published = event.published  # It must not cancel a later flow.
         store.publish(store.signals, lambda: [repeated], REPEAT_DELAY)
 
 
-def cancel(store: FlowStore, signal: FlowCancellation, request: str, stored: StoredFlow | None) -> StoredFlow | None:
+def cancel(
+    store: FlowStore, signal: FlowCancellation, event: Message, stored: StoredFlow | None
+) -> StoredFlow | None:
     """Marks a flow as cancelled, and makes it run once more so that it can compensate. It is idempotent. Returns the
-    new state, or None if the flow has not begun or has ended.
+    new state, or None if the flow has not begun.
 
     A function that is executing notices the mark at its next checkpoint. With ``signal.running``, it is interrupted,
     and Retry is raised until it has ended.
@@ -298,7 +317,7 @@ def cancel(store: FlowStore, signal: FlowCancellation, request: str, stored: Sto
         elif signal.running and not stored.record.cancelled_at:
             # The mark comes first, so that the interruption is not mistaken for the dashboard's "stop".
             until = current().clock() + INTERRUPT_TIMEOUT
-            stored, _ = store.apply(flow, stored, CancelInput(request, interrupting_until=until))
+            stored, _ = store.apply(flow, stored, CancelInput(event.id, event.published, interrupting_until=until))
             # While its consumer was asked, the flow may have noticed the mark and begun to compensate.
             if stored is not None and stored.record.interrupting_until == until:
                 store.call(lambda: store.broker.cancel_in_hand(store.queue, flow, CancelMode.ANY))
@@ -306,14 +325,16 @@ def cancel(store: FlowStore, signal: FlowCancellation, request: str, stored: Sto
                     raise Retry("the flow compensates when its interrupted step has ended", after=1)
                 stored = store.load(flow)
                 take_over = None if stored is None else stored.record.lease
-    stored, action = store.apply(flow, stored, CancelInput(request, take_over, unborn=signal.child))
-    if stored is not None and signal.running:
+    stored, action = store.apply(flow, stored, CancelInput(event.id, event.published, take_over, unborn=signal.child))
+    if stored is None or not stored.is_cancelled:
+        return stored
+    if signal.running:
         _interrupt_parallel_step(store, flow, stored)
-    if stored is not None and action is FollowUp.ARM:
+    if action is FollowUp.ARM:
         store.arm(flow, stored)
-    elif stored is not None and stored.state is FlowState.RUNNING and stored.record.event is None:
+    elif stored.state is FlowState.RUNNING and stored.record.event is None:
         store.make_due(flow)  # release 0.2 has left it waiting for a retry
-    return None if stored is None or stored.state in ENDED else stored
+    return stored
 
 
 def _interrupt_parallel_step(store: FlowStore, flow: str, stored: StoredFlow) -> None:
@@ -358,16 +379,14 @@ def cancel_now(store: FlowStore, flow: str, running: bool, stored: StoredFlow) -
     flow is executing and is not interrupted: it may be in its last step, and then ends normally."""
     # A flow that is cancelled but has not noticed it yet can still be interrupted.
     escalates = running and stored.state is FlowState.RUNNING and not stored.record.cancelled_at
-    if stored.state in (*ENDED, FlowState.DEAD) or (stored.record.cancellation and not escalates):
+    if stored.is_cancelled and not escalates:
+        return _cancel_again(store, flow, running, stored)
+    if stored.state in (FlowState.DONE, FlowState.DEAD):
         return CancelOutcome.TOO_LATE
     goes_on = stored.state is FlowState.RUNNING and not running and is_executing(store, flow)
     # The signal comes first, so that a worker completes the cancellation if this process dies. It also does the
     # interrupting, which must not happen twice.
-    event = message_for(FlowCancellation(flow, running=running))
-    started = stored.record.event
-    event.published = max(time_of_day.now(), 0.0 if started is None else started.published)
-    store.publish(store.signals, lambda: [event])
-    after, _ = store.apply(flow, stored, CancelInput(event.id))
+    event, after = send_cancellation(store, FlowCancellation(flow, running=running), stored)
     if after is None or after.state in ENDED:
         is_cancelled = after is not None and after.state is FlowState.CANCELLED
         return CancelOutcome.CANCELLED if is_cancelled else CancelOutcome.TOO_LATE
@@ -378,3 +397,32 @@ def cancel_now(store: FlowStore, flow: str, running: bool, stored: StoredFlow) -
         return CancelOutcome.TOO_LATE
     has_resumed = after.state is FlowState.RUNNING and after.record.lease != stored.record.lease
     return CancelOutcome.DEFERRED if goes_on or has_resumed else CancelOutcome.CANCELLED
+
+
+def send_cancellation(
+    store: FlowStore, signal: FlowCancellation, stored: StoredFlow
+) -> tuple[Message, StoredFlow | None]:
+    """Publishes a cancellation, and marks the flow at once, because it could end before the signal arrives. Returns
+    the signal's event and the new state."""
+    event = message_for(signal)
+    if (start := stored.record.event) is not None:
+        event.published = max(event.published, start.published)  # The clock of its publisher may be ahead.
+    store.publish(store.signals, lambda: [event])
+    after, _ = store.apply(signal.flow, stored, CancelInput(event.id, event.published))
+    return event, after
+
+
+def _cancel_again(store: FlowStore, flow: str, running: bool, cancelled: StoredFlow) -> CancelOutcome:
+    """Cancels the starts that were to follow a cancelled flow, and leaves its compensation alone."""
+    broker = store.broker
+    start = find_new_start(broker, store.results, flow, cancelled)
+    moment = max(time_of_day.distinct_now(), 0.0 if start is None else start.message.published)
+    after, _ = store.apply(flow, cancelled, CancelAgainInput(moment))
+    if after is not None and not after.is_cancelled:  # The new flow has begun meanwhile.
+        return cancel_now(store, flow, running, after)
+    if start is None:
+        return CancelOutcome.TOO_LATE if broker.shows_events else CancelOutcome.MARKED
+    broker.cancel_delayed(
+        store.queue, flow, lambda event: is_later_start(cancelled, event) and event.published <= moment
+    )
+    return CancelOutcome.CANCELLED

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from postroom import extend
+from postroom.base.system import time_of_day
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
@@ -42,9 +43,10 @@ from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .failure import CANCELLED, AbandonedStep, FinalFailure
 from .fingerprint import Details, details_in
+from .later_starts import copies_of, parked_starts
 from .machine import DeliveryInput, DropInput, FollowUp, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, FlowCancellation, Timer, message_for
-from .record import NOTIFIED, SUSPENDED, TOMBSTONE, FlowRecord, StoredFlow, stored_in
+from .record import NOTIFIED, PARKED, SUSPENDED, TOMBSTONE, FlowRecord, StoredFlow, stored_in, taken_in
 
 PRECISION: Final = 0.05
 """Seconds by which a sleep or a timeout may end early."""
@@ -110,25 +112,64 @@ class FlowStore:
                 start = stored.record.event
                 hashes = hash_call(self.queue, start)
                 OutcomeRows.of(self.results).set_arguments(flow, hashes, tenant=encode_tenant(start.headers))
-            after, row = _versioned(stored, after)
-            before = None if stored is None else (stored.version, stored.runner)
-            if self.results.swap_own(flow, before, row, kept if after.state in ENDED else MAX_RETENTION):
-                return after, action
+            if stored is not None and stored.state is after.state is FlowState.CANCELLED:
+                # Only the cutoff moves. The time of the flow's end stays, and so does its retention.
+                row = _row_of(after)
+                self.results.change_source(flow, _row_of(stored), row.source)
+            else:
+                after, row = _versioned(stored, after)
+                before = None if stored is None else (stored.version, stored.source())
+                if self.results.swap_own(flow, before, row, kept if after.state in ENDED else MAX_RETENTION):
+                    return after, action
             current_row = self.results.one(flow)
-            if current_row == row:  # the write has succeeded, and was repeated because its answer was lost
+            if current_row == row:  # the write has succeeded, perhaps in a try whose answer was lost
                 return after, action
             stored = None if current_row is None else stored_in(current_row)
+
+    # The end of a cancelled flow
+
+    def clean_up(self, flow: str, cancelled: StoredFlow) -> None:
+        """Deletes the rows of a flow that has ended as cancelled, and starts the next one. It is idempotent."""
+        self.forget_cancelled(flow, cancelled.version, cancelled.cutoff)
+        self.start_next(flow, cancelled)
+
+    def forget_cancelled(self, flow: str, version: float, until: float) -> None:
+        """Deletes the rows that a cancelled flow has left, unless the own row no longer has this version. Parked
+        starts and untaken notifications stay if they were sent after the time ``until``."""
+        rows = self.results.read_steps(flow)
+        later_steps = {row.step for row in rows if row.item and row.at > until}
+        for taken in filter(None, map(taken_in, rows)):
+            if NOTIFIED + taken.name in later_steps:
+                self.results.forget_items_if(flow, version, NOTIFIED + taken.name, taken.item)
+        self.results.forget_steps_if(flow, version, after=until, initial=NOTIFIED, step=PARKED)
+
+    def start_next(self, flow: str, cancelled: StoredFlow) -> None:
+        """Publishes the starts that have waited for the end of a cancelled flow."""
+        if starts := parked_starts(self.results, flow, cancelled):
+            self.publish(self.queue, partial(copies_of, starts))
 
     def cancel_dead_child(self, letter: Message) -> bool:
         """Cancels the child flow whose dead letter has been dropped, and returns whether there was one. If it were
         forgotten, a requeue of its parent would start it again, and repeat its finished steps."""
-        row = self.results.one(letter.id)
-        if row is None or row.state != FlowState.DEAD:
+        stored = self.load(letter.id)
+        if stored is None or stored.state is not FlowState.DEAD:
             return False
-        _, action = self.apply(letter.id, stored_in(row), DropInput(letter), MAX_RETENTION)
-        if action is FollowUp.REPORT:
-            self.results.forget_steps(letter.id)
+        self._drop(stored, letter, MAX_RETENTION)
         return True
+
+    def give_way(self, flow: str) -> None:
+        """Ends a flow whose compensation has died and whose letter has been dropped, if a new start waits for that.
+        If the flow were forgotten, the start would be lost with it."""
+        stored = self.load(flow)
+        if stored is None or stored.state is not FlowState.DEAD or not stored.is_cancelled:
+            return
+        if parked_starts(self.results, flow, stored):
+            self._drop(stored, Message(flow, b"", {h.RUNNER: stored.runner}, 0.0), DEFAULT_RETENTION)
+
+    def _drop(self, dead: StoredFlow, letter: Message, kept: float) -> None:
+        ended, action = self.apply(letter.id, dead, DropInput(letter, time_of_day.distinct_now()), kept)
+        if ended is not None and action is FollowUp.REPORT:
+            self.clean_up(letter.id, ended)
 
     def drop_dead_letters(self, ids: Sequence[str]) -> list[Message]:
         """Drops the queue's dead letters with these ids, and returns them. Their rows stay."""
@@ -358,7 +399,12 @@ def _versioned(before: StoredFlow | None, after: StoredFlow) -> tuple[StoredFlow
     """Returns a new state with a version that follows that of the previous one, and its row."""
     # A version is a time rounded to milliseconds. It grows even if this clock is behind that of the last writer.
     version = round(max(time.time(), 0.0 if before is None else before.version + 0.001), 3)
-    return replace(after, version=version), ResultRow("", 0, after.state, after.runner, after.body(), version)
+    after = replace(after, version=version)
+    return after, _row_of(after)
+
+
+def _row_of(stored: StoredFlow) -> ResultRow:
+    return ResultRow("", 0, stored.state, stored.source(), stored.body(), stored.version)
 
 
 def seconds_until(moment: float) -> float:

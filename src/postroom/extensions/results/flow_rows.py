@@ -18,6 +18,7 @@ from .results import (
     IS_OWN,
     NO_OUTPUT,
     OF_EVENT,
+    OWN,
     READ,
     VERSION_TOLERANCE,
     WRITE,
@@ -83,6 +84,13 @@ SELECT event FROM results WHERE queue = %s AND step = '' AND substr(event, 1, %s
 AND state IN ({FlowState.WAITING:d}, {FlowState.RUNNING:d}, {FlowState.SLEEPING:d})
 """  # noqa: S608
 # MySQL does not delete from a table that it selects from, unless another SELECT is around that.
+_IF_VERSION: Final = f"""
+AND EXISTS (SELECT 1 FROM (SELECT at FROM results WHERE {OWN} LIMIT 1) AS flow WHERE {HAS_VERSION})
+"""  # noqa: S608
+_FORGET_ITEMS_IF_VERSION: Final = f"{DELETE_WHERE} step = %s AND item <= %s {_IF_VERSION}"
+_FORGET_STEPS_IF_VERSION: Final = f"""
+{DELETE_WHERE} step <> '' AND {NO_OUTPUT} AND NOT (at > %s AND (substr(step, 1, 1) = %s OR step = %s)) {_IF_VERSION}
+"""
 _FORGET_FLOWS: Final = """
 DELETE FROM results WHERE queue = %s AND event IN (
     SELECT event FROM (SELECT event FROM results WHERE queue = %s AND step = '' AND state = %s) AS flows)
@@ -180,6 +188,18 @@ class FlowRows(Results):
     def forget_items(self, event: str, step: str, last_item: int) -> None:
         """Deletes a step's items up to number ``last_item``."""
         self._change(DELETE_WHERE + "step = %s AND item <= %s", self._queue, event, step, last_item)
+
+    def forget_items_if(self, event: str, version: float, step: str, last_item: int) -> None:
+        """Does what ``forget_items`` does, unless the flow's row has another version."""
+        key = self._queue, event
+        self._change(_FORGET_ITEMS_IF_VERSION, *key, step, last_item, *key, version)
+
+    def forget_steps_if(self, event: str, version: float, *, after: float, initial: str, step: str) -> None:
+        """Does what ``forget_steps`` does, unless the flow's row has another version. Of the rows whose time is
+        later than ``after``, it keeps those of ``step``, and of the steps that begin with the character
+        ``initial``."""
+        key = self._queue, event
+        self._change(_FORGET_STEPS_IF_VERSION, *key, after, initial, step, *key, version)
 
     def forget_failed_items(self, event: str, step: str) -> None:
         self._change(

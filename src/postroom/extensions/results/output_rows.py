@@ -227,6 +227,16 @@ class OutputRows:
                 self._delete_batches(function, "source = %s", source)
         self.restart(JOB)
 
+    def clear(self) -> None:
+        """Voids and deletes all output, so that another flow can use the id. The numbers of the log continue."""
+        if self.next_item() == 1:
+            return
+        for part in self.parts():
+            self.void(part)
+        self.restart(JOB)  # As in ``rewind``, there are two restarts.
+        self._table(f"DELETE {_OF_EVENT} AND state > 0 AND item < %s", (*self._key, self.next_item()), WRITE)
+        self.restart(JOB)
+
     def take_back(self, function: OutputPart, count: int, steps: frozenset[str]) -> None:
         """Voids the output of these steps, and the first ``count`` chunks of the flow's function. Their batches are
         emptied but keep their counts, so that no replay writes them again. It is idempotent."""

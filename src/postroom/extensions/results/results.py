@@ -97,6 +97,10 @@ class Results:
         """Returns a store of this class for the same table and queue."""
         return cls(rows.table, rows._queue)
 
+    @property
+    def queue(self) -> str:
+        return self._queue
+
     def read_rows(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its output, as they were at one moment."""
         return [decode_row(columns) for columns in self._select(_ROWS_WITHOUT_OUTPUT, self._queue, event)]
@@ -117,12 +121,22 @@ class Results:
         return decode_row(rows[0])
 
     def add(
-        self, event: str, step: str, item: int, state: int, source: str, body: bytes, retention: float | None = None
+        self,
+        event: str,
+        step: str,
+        item: int,
+        state: int,
+        source: str,
+        body: bytes,
+        retention: float | None = None,
+        *,
+        at: float | None = None,
     ) -> bool:
-        """Inserts a row that expires after ``retention`` seconds. Returns False if it exists already."""
+        """Inserts a row that expires after ``retention`` seconds. Its time is ``at``, or else now. Returns False if
+        it exists already."""
         now = time.time()
         expires = None if retention is None else now + retention
-        return bool(self._change(ADD, self._queue, event, expires, step, item, state, source, body, now))
+        return bool(self._change(ADD, self._queue, event, expires, step, item, state, source, body, at or now))
 
     def forget_steps(self, event: str, prefix: str = "") -> None:
         """Deletes the rows of all steps, or of those whose names begin with ``prefix``. The event's own row and its

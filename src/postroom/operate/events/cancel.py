@@ -15,6 +15,7 @@ from postroom.core.queues.deleted_events import MAX_REPORTED, DeletedEvents
 from postroom.core.runtime.extension import CancelRequest
 from postroom.errors import BrokerError
 from postroom.extensions.flows.record import SUSPENDED, stored_in
+from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.flow_rows import find_flow_rows
 from postroom.extensions.results.states import FlowState
 
@@ -67,5 +68,8 @@ def purge_dead_letters(broker: Broker, queue: str) -> int:
     count = broker.purge_dead(queue)
     flow_rows = find_flow_rows(broker, queue)
     if flow_rows is not None:
+        for flow_id, row in flow_rows.flows(FlowState.DEAD, MAX_REPORTED):
+            if stored_in(row).is_cancelled:
+                FlowStore(queue, broker).give_way(flow_id)
         flow_rows.forget_flows(FlowState.DEAD)
     return count

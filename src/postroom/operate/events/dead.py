@@ -34,6 +34,7 @@ from postroom.core.queues import registry
 from postroom.core.queues.deleted_events import MAX_REPORTED
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extensions.flows.store import FlowStore
+from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.results import find_results
 from postroom.operate.queue_names import existing_figures, known_queues
 
@@ -420,6 +421,8 @@ def _sweep_queue(
         if FlowStore(queue, broker).cancel_dead_child(child):
             cancelled_ids.add(child.id)
     if results is not None:
+        for flow_id in FlowRows.of(results).read_states(dropped_ids):
+            FlowStore(queue, broker).give_way(flow_id)
         results.forget_dead([event_id for event_id in dropped_ids if event_id not in cancelled_ids])
     return counts
 

@@ -18,6 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import lingering, waits
+from postroom.extensions.flows.messages import FlowCancellation, message_for
 from postroom.extensions.flows.record import TOMBSTONE
 from postroom.extensions.results import results as results_module
 from postroom.extensions.results.argument_hashes import ARGUMENTS
@@ -80,13 +81,14 @@ def play(program, history):
     return play_all([(program, history)])[0]
 
 
-def play_all(cases):
+def play_all(cases, world_class=None):
     """Plays each pair of a program and a history, and returns a ``PlayResult`` for each."""
     batches = [cases[start : start + CASES_PER_MACHINE] for start in range(0, len(cases), CASES_PER_MACHINE)]
-    return [result for batch in batches for result in simulate(partial(_play_batch, batch), seconds=math.inf)]
+    play_batch = partial(_play_batch, world_class or World)
+    return [result for batch in batches for result in simulate(partial(play_batch, batch), seconds=math.inf)]
 
 
-def _play_batch(cases, machine):
+def _play_batch(world_class, cases, machine):
     kernel, clock = machine.kernel, time.time
 
     def now():
@@ -96,16 +98,16 @@ def _play_batch(cases, machine):
     system.replace({time: {"time": now}})
     logging.disable(logging.CRITICAL)
     declare()
-    return [_play_one(machine, *case) for case in cases]
+    return [_play_one(world_class, machine, *case) for case in cases]
 
 
-def _play_one(machine, program, history):
+def _play_one(world_class, machine, program, history):
     # A case must take the same course whichever cases the machine has played before.
     machine.broker.reset()
     machine.kernel.chance.seed(history.seed)
     random.seed(history.seed)
     waits._stored.clear()
-    world = World(machine, program, history)
+    world = world_class(machine, program, history)
     try:
         with world.patch_broker():
             world.run()
@@ -151,6 +153,7 @@ class World:
                 "results": self.run_statement,
                 "publish": self.publish,
                 "cancel": partial(self.write, partial(_make_error, BrokerError), self.broker.cancel),
+                "cancel_delayed": partial(self.write, partial(_make_error, BrokerError), self.broker.cancel_delayed),
                 "discard_items": partial(self.write, partial(_make_error, BrokerError), self.broker.discard_items),
                 "session": lambda loop, listener, _: WatchedSession(self.broker, loop, listener),
                 "shows_events": not self.history.blind,
@@ -537,6 +540,29 @@ class World:
             self.broker.sweep_dead(
                 name, lambda letter: SweepAction.REQUEUE if letter.id == event_id else SweepAction.KEEP
             )
+
+
+class SecondStartWorld(World):
+    """Runs the program until it waits, cancels it, and starts it again with the same id. The history begins then.
+
+    The cancellation is only a signal, as that of a transaction is, so the second start may overtake it."""
+
+    def run(self):
+        incidents, self.incidents = self.incidents, deque()
+        queue = self.root.queue
+        flow_id = self.root.id = queue_json_publish(queue, "f/0", event_id=f"f-{next(_flow_numbers)}")
+        self.settle()
+        self.incidents, self.ticks, self.all_ticks = incidents, 0, 0
+        self.journal.flows["g"] = second = Flow(self.root.program, queue)
+        second.id = flow_id
+        self.broker.put(f"{queue}.signals", [message_for(FlowCancellation(flow_id, repeat=True))], 0)
+        queue_json_publish(queue, "g/0", event_id=flow_id)
+        notify_flow(queue, flow_id, "paid", "for the second")
+        self.settle()
+        assert "for the second" in event_status(queue, flow_id).result
+
+    def limit_delay(self, seconds, offers):
+        return min(seconds, 2 * HOUR)
 
 
 def _make_error(error_class, *arguments, permanent=False):
