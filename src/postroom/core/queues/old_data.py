@@ -12,9 +12,9 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.base.wire.states import EventState
 from postroom.base.wire.tenants import is_chosen, split_id, tenant_of
-from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import InspectedEvent, MissingQueue
 from postroom.core.runtime.runtime import current
+lazy from postroom.brokers.base import Broker
+lazy from postroom.brokers.interface.inspection import InspectedEvent, MissingQueue
 
 FIRST_INTERVAL: Final = 30.0
 """Seconds after which RabbitMQ's delayed jobs are read again. This doubles each time, because further jobs of that

@@ -12,8 +12,8 @@ from postroom.base.databases.tables import RESULTS
 from postroom.errors import BrokerError
 from postroom.extend import current
 
-from .namespaces import find_prefix, join
-from .results import OF_NAMESPACE
+lazy from .namespaces import find_prefix, join
+lazy from .results import OF_NAMESPACE
 
 _IGNORE_CONFLICTS: Final = "ON CONFLICT DO NOTHING"
 _QUEUE_PLACEHOLDERS: Final = re.compile(
