@@ -28,6 +28,7 @@ class InlineWorkers(Workers):
     been committed. Whoever publishes a job sets ``has_new_jobs``."""
 
     streams_output = False
+    records_namespace = False
 
     def __init__(
         self, *, drain: Callable[[], object], drain_eagerly: Callable[[], object], commit: Callable[[], None]

@@ -50,10 +50,6 @@ _collector: Final = ServiceThread("postroom-collector", _collect, lambda: None, 
 class _ThreadState(threading.local):
     was_interrupted = False
 
-    def __init__(self) -> None:
-        self.context = Context()
-        """The context in which a pool runs the thread's next call."""
-
 
 _this_thread: Final = _ThreadState()
 
@@ -152,32 +148,34 @@ class ShrinkingThreadPool(Executor):
 
     def _run(self) -> None:
         wake_up = threading.Condition(self._lock)
-        while self._run_next(wake_up):
-            pass
+        context = Context()
+        while (call := self._next_call(wake_up)) is not None:
+            if call.future.set_running_or_notify_cancel():
+                call_into_future(call.future, partial(context.run, call.function))
+            is_reserved = call.keeps_reservation
+            del call  # An idle thread must not keep the call's arguments and result.
+            if is_reserved:
+                continue
+            context = Context()
+            if _this_thread.was_interrupted and not has_children() and self._leave():
+                break
         if not self._is_shut_down:
             free_thread_locals_soon()
 
-    def _run_next(self, wake_up: threading.Condition) -> bool:
-        """Waits for a call and runs it. Returns False if the thread has left the pool."""
+    def _next_call(self, wake_up: threading.Condition) -> _PooledCall | None:
+        """Waits for a call and returns it. Returns None if the thread has left the pool."""
         with self._lock:
             has_expired = False
             while not self._calls:
                 if has_expired or self._is_shut_down:
                     self._threads.remove(threading.current_thread())
-                    return False
+                    return None
                 self._idle_conditions.append(wake_up)
                 wake_up.wait(MAX_IDLE)
                 if wake_up in self._idle_conditions:
                     self._idle_conditions.remove(wake_up)
                     has_expired = not self.is_reserved and not has_children()
-            call = self._calls.popleft()
-        if call.future.set_running_or_notify_cancel():
-            call_into_future(call.future, partial(_this_thread.context.run, call.function))
-        if not call.keeps_reservation:
-            _this_thread.context = Context()
-        if _this_thread.was_interrupted and not call.keeps_reservation and not has_children():
-            return not self._leave()
-        return True
+            return self._calls.popleft()
 
     def _leave(self) -> bool:
         """Removes the calling thread from the pool. Returns False if the waiting calls can get no other thread."""

@@ -13,6 +13,8 @@ class Workers:
 
     streams_output = True
     """Whether a job's output is stored while the job runs, because somebody may be reading it meanwhile."""
+    records_namespace = True
+    """Whether the namespace is recorded in the application's database, which other namespaces may share."""
 
     def history_options(self, configuration: Configuration) -> HistoryOptions:
         """Returns where the workers record their attempts. Raises SettingsError."""

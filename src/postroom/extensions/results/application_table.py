@@ -57,7 +57,7 @@ class ApplicationTable(ABC):
         """Returns the prefix of this namespace's queues in the database. A worker records its namespace there, and
         any other process only reads. Once the record is found, this sends no more queries."""
         runtime = current()
-        if runtime.test_relay is not None:
+        if not runtime.workers.records_namespace:
             return ""
         namespace = runtime.namespace()
         cache_key = self._identify_database(), namespace
