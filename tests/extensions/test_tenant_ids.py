@@ -13,7 +13,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from postroom import anotify_flow, around_publish, notify_flow, rewind_flow, set_tenant
+from postroom import (
+    afind_jobs,
+    anotify_flow,
+    around_publish,
+    find_jobs,
+    flow,
+    list_flows,
+    notify_flow,
+    rewind_flow,
+    set_tenant,
+)
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
@@ -373,3 +383,21 @@ def test_a_delayed_job_of_0_11_is_cancelled_and_replaced_by_its_tenant(anywhere,
         assert deployed.plain.status("order-7").phase == "scheduled"
     ids = act_and_list("acme")
     assert sorted(ids) == ([] if action == "cancel" else ["order-7@tenant=acme", "order-7@tenant=globex"])
+
+
+def test_a_tenant_finds_and_lists_only_its_own_jobs(own_registry, postroom):
+    @flow
+    def ship(run, order: int):
+        run.wait_for("packed")
+
+    for tenant, orders in (("globex", range(9)), ("acme", [7])):
+        with set_tenant(tenant):
+            for order in orders:
+                ship.enqueue(order)
+        postroom.drain()
+    with set_tenant("acme"):
+        assert [found.tenant for found in find_jobs(ship, {"order": 7})] == ["acme"]
+        assert [found.tenant for found in asyncio.run(afind_jobs(ship, {"order": 7}))] == ["acme"]
+        assert [listed.tenant for listed in list_flows(ship, limit=1)] == ["acme"]
+    assert len(list(find_jobs(ship, {"order": 7}))) == 2
+    assert len(list_flows(ship)) == 10

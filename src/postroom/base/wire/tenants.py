@@ -65,6 +65,12 @@ class Tenant(Struct, frozen=True):
             return False
         return not self.schema or label.endswith(f"/{_escaped(self.schema)}")
 
+    def may_list(self, owner: str) -> bool:
+        """Returns whether this tenant's code finds the jobs of the tenant whose text is ``owner``."""
+        if not self or owner in ("", self.name, str(self)):
+            return True
+        return not self.name and owner.endswith(f"/{self.schema}")
+
 
 NO_TENANT: Final = Tenant()
 

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta
-from functools import partial
 from typing import Any, Final, Literal, get_args
 
 from msgspec import Struct
@@ -16,6 +15,7 @@ from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike, Route
 from postroom.core.relay.sources import publish_unrelayed, relayed_sources
 from postroom.core.runtime import runtime
+from postroom.core.runtime.tenant import current_tenant
 from postroom.errors import PostroomError
 
 from .find_arguments import ArgumentFilter
@@ -102,7 +102,8 @@ def find_jobs(
     """Returns ``FoundJobs`` with the jobs or flows that have these arguments, and that are unfinished or dead.
 
     It reads the whole queue, and changes nothing. It is no snapshot: a job that changes its state meanwhile can be
-    missed. Jobs of uncommitted transactions are not found. An incomplete search is logged as a warning.
+    missed. Jobs of uncommitted transactions are not found, and a tenant does not find those of another. An incomplete
+    search is logged as a warning.
 
     Args:
         queue: A job, a flow, a ``Queue`` or a name. For a job on a shared queue, only its own calls are found.
@@ -133,8 +134,8 @@ async def afind_jobs(
     timeout: float | timedelta = 10.0,
 ) -> FoundJobs:
     """Finds jobs like ``find_jobs``, from async code."""
-    find = partial(find_jobs, queue, arguments, states=states, limit=limit, timeout=timeout)
-    return await runtime.current().workers.call_in_thread(find)
+    finder = _JobFinder(registry.find_route(queue), arguments, states, limit, timeout)
+    return await runtime.current().workers.call_in_thread(finder.find)
 
 
 class _JobFinder:
@@ -153,6 +154,7 @@ class _JobFinder:
         self._filter = ArgumentFilter(self._error_prefix, queue, {} if arguments is None else arguments)
         self._states = {states} if isinstance(states, str) else set(states)
         self._limit = limit
+        self._tenant = current_tenant()
         self._seconds: float = in_seconds(timeout)
         self._jobs: dict[str, FoundJob] = {}
         self._undecided_ids: set[str] = set()
@@ -213,7 +215,7 @@ class _JobFinder:
     def _collect(self, hit: SearchHit) -> bool:
         """Keeps a hit if it is wanted. Returns False, so that the search does not keep it too."""
         state = _job_state(hit)
-        if hit.queue != self._queue.name or hit.timer_of or state is None:
+        if hit.queue != self._queue.name or hit.timer_of or state is None or not self._tenant.may_list(hit.tenant):
             return False
         if state in self._states or hit_phase(hit) in self._states:
             self._add_if_matching(hit, state)

@@ -113,7 +113,8 @@ class Flow(Struct):
 def list_flows(
     queue: QueueLike, state: StateName | Literal["succeeded"] | None = None, limit: int = 100
 ) -> list[Flow]:
-    """Returns the flows of a queue, starting with the one that has been in its state for longest.
+    """Returns the flows of a queue, starting with the one that has been in its state for longest. A tenant does not
+    get the flows of another.
 
     Args:
         queue: The flow, its ``Queue``, or the queue's name.
@@ -132,8 +133,14 @@ def list_flows(
         raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
     states = UNFINISHED_FLOW_STATES if state is None else [state]
     publish_unrelayed()
-    flows = flows_by_state(runtime.broker(), registry.find_queue(queue).name, limit, states)
-    return sorted(flows, key=lambda flow: flow.since or 0.0)[:limit]
+    name, tenant, count = registry.find_queue(queue).name, current_tenant(), limit
+    while True:
+        flows = flows_by_state(runtime.broker(), name, count, states)
+        oldest = sorted(flows, key=lambda flow: flow.since or 0.0)[:count]
+        own = [flow for flow in oldest if tenant.may_list(flow.tenant)]
+        if len(own) >= limit or len(oldest) < count:
+            return own[:limit]
+        count *= 4
 
 
 def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
