@@ -146,15 +146,15 @@ def test_a_job_is_renamed(deploy, shop, way, options, before):
     assert (status.state, status.result) == ("done", [1, 2])
 
 
-def test_a_step_is_added_before_a_renamed_job(deploy, shop):
+def test_a_step_is_patched_in_before_a_renamed_job(deploy, shop):
     def body(run):
-        if shop.current.__name__ == "new":
+        if shop.current.__name__ == "new" and run.patched("connect"):
             run.step(connect)
         run.step(shop.current, 7)
 
     shop.declare("old", "old")
     status = deploy(body, lambda: shop.declare("new", "old"))
-    assert (status.state, effects) == ("done", ["charge", "connect"])
+    assert (status.state, effects) == ("done", ["charge"])
 
 
 def test_a_renamed_job_with_other_arguments_is_refused(deploy, shop):

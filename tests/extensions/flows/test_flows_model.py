@@ -196,6 +196,6 @@ def test_a_step_keeps_its_key_if_a_deploy_follows_a_crash_at_any_point(added, is
 
 @pytest.mark.medium
 def test_a_flow_compensates_after_a_deploy_has_added_a_step():
-    program = Program((Added(), Step(), Try((Wait(),), handler=(Step(),), cancellation=True)))
+    program = Program((Added(patched=True), Step(), Try((Wait(),), handler=(Step(),), cancellation=True)))
     played = play(program, History((Deploy(IDLE), Cancel(IDLE))))
     assert any(".except" in where for where in played.steps)

@@ -383,7 +383,7 @@ def letters() -> set[str]:
 def test_a_set_has_the_same_order_in_every_process(postroom):
     @flow("shop")
     def sell(run):
-        return [*run.step(letters), *run.each(do, letters())]
+        return [*run.step(letters), *run.each(do, run.step(letters) | set())]
 
     assert result_of(postroom, "shop") == sorted("qwertz") * 2
 
@@ -436,7 +436,7 @@ def test_payloads_and_notifications_may_contain_pydantic_models(postroom):
     @flow("shop")
     def sell(run, basket: list[Item | Gift]):
         if len(basket) == 1:
-            run.restart([*basket, Item(**run.wait_for("more"))])
+            run.restart([*basket, run.wait_for("more", type=Item)])
         return repr(basket)
 
     event = queue_json_publish("shop", [Gift(cardText="hello")])

@@ -71,7 +71,8 @@ def check(order):
 def test_a_function_of_the_same_name_in_another_module_is_another_step(deploy, module):
     mail, sms = module("mail"), module("sms")
     status = deploy(lambda run: run.step(mail.send, 7), lambda run: (run.step(sms.send, 7), run.step(mail.send, 7)))
-    assert (status.state, effects) == ("done", ["mail", "sms"])
+    assert (status.state, effects) == ("dead", ["mail"])
+    assert "the new step 'send#2' would run before it" in status.error
 
 
 def test_a_function_that_has_left_its_module_is_the_same_step(deploy, module):
@@ -87,7 +88,35 @@ def test_a_partial_is_identified_by_its_function(deploy):
         lambda run: run.step(partial(charge, 7)),
         lambda run: (run.step(partial(check, 7)), run.step(partial(charge, 7))),
     )
-    assert (status.state, effects) == ("done", ["charge", "check"])
+    assert (status.state, effects) == ("dead", ["charge"])
+    assert "the new step 'partial#2' would run before it" in status.error
+
+
+def is_risky() -> bool:
+    return bool(do("risk"))
+
+
+INSERTED = {
+    "before a step": lambda run: (run.step(check, 7), run.step(charge, 7)),
+    "before the current wait": lambda run: (run.step(charge, 7), run.step(check, 7)),
+    "in parallel": lambda run: (run.each(check, [7]), run.step(charge, 7)),
+    "in the place of a step": lambda run: run.step(check, 7),
+    "as a guard": lambda run: run.step(is_risky) or run.step(charge, 7),
+}
+
+
+@pytest.mark.parametrize("new", INSERTED.values(), ids=INSERTED)
+def test_a_new_step_at_a_place_that_the_flow_has_passed_is_refused(deploy, new):
+    status = deploy(lambda run: run.step(charge, 7), new)
+    assert (status.state, effects) == ("dead", ["charge"])
+    assert "FlowChanged" in status.error
+    assert "put it under run.patched" in status.error
+
+
+def test_the_function_sees_no_result_of_a_step_that_has_not_run(deploy):
+    seen = []
+    deploy(lambda run: run.step(charge, 7), lambda run: (seen.append(run.step(is_risky)), run.step(charge, 7)))
+    assert seen == []
 
 
 def with_lambdas(run, checks):
@@ -252,10 +281,9 @@ def deploy_after_failure(postroom):
     [
         lambda run: run.step(partial(pay, 100)),
         lambda run: run.options(name="payment").step(pay, 100),
-        lambda run: (run.step(check, 7), run.step(pay, 100)),
         lambda run: (run.patched("fee") and run.step(pay, 5), run.step(pay, 100)),
     ],
-    ids=["partial", "named", "added step", "patched"],
+    ids=["partial", "named", "patched"],
 )
 def test_a_step_that_has_begun_keeps_its_key(deploy_after_failure, new):
     assert deploy_after_failure(lambda run: run.step(pay, 100), new).state == "done"
@@ -281,6 +309,21 @@ def test_no_call_takes_the_key_of_a_step_that_has_begun(postroom, deploy_after_f
     paid = [each for each in effects if isinstance(each, tuple)]
     assert [cents for cents, _ in paid] == [100, 5, 100]
     assert len({key for _, key in paid}) == 3
+
+
+def test_no_new_step_runs_before_one_that_has_begun(deploy_after_failure):
+    status = deploy_after_failure(
+        lambda run: run.step(pay, 100), lambda run: (run.step(check, 7), run.step(pay, 100))
+    )
+    assert "FlowChanged" in status.error
+    assert "check" not in effects
+
+
+def test_the_last_finished_step_is_removed_while_the_next_one_fails(deploy_after_failure):
+    status = deploy_after_failure(
+        lambda run: (run.step(charge, 7), run.step(do, "answer")), lambda run: run.step(do, "answer")
+    )
+    assert (status.state, effects) == ("done", ["charge", "answer"])
 
 
 def test_a_failed_step_that_has_not_asked_for_its_key_may_get_other_arguments(deploy_after_failure):

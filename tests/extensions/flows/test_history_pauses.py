@@ -46,10 +46,6 @@ REFUSED = {
         lambda run: (run.sleep(1), ask(run), run.wait_for("go"), run.sleep(days=30)),
         lambda run: (ask(run), run.wait_for("go"), run.sleep(days=30)),
     ),
-    "the current sleep is removed": (
-        lambda run: (run.sleep(hours=1), ask(run), run.sleep(days=30)),
-        lambda run: (ask(run), run.sleep(days=30)),
-    ),
     "the first of two adjacent sleeps is removed": (
         lambda run: (run.sleep(hours=1), run.sleep(days=30)),
         lambda run: run.sleep(days=30),
@@ -86,6 +82,17 @@ def test_a_shift_is_refused_until_it_is_undone(postroom, deploy, old, new):
     assert effects.count("delete") == 1
 
 
+@pytest.mark.parametrize(
+    "old",
+    [lambda run: run.sleep(hours=1), lambda run: (run.sleep(hours=1), ask(run), run.sleep(hours=1))],
+    ids=["the step is added", "the sleep is removed"],
+)
+def test_no_step_runs_before_the_current_sleep(deploy, old):
+    status = deploy(old, lambda run: (ask(run), run.sleep(hours=1)))
+    assert "step 'sleep' has begun, and the new step 'do' would run before it" in status.error
+    assert effects == []
+
+
 def test_a_finished_wait_never_returns_the_value_of_a_removed_one(deploy):
     def later(run):
         run.step(do, run.wait_for_any("yes", "no")[1])
@@ -98,13 +105,9 @@ def test_a_finished_wait_never_returns_the_value_of_a_removed_one(deploy):
 
 ACCEPTED = {
     "a sleep gets another duration": (lambda run: run.sleep(hours=1), lambda run: run.sleep(hours=48)),
-    "a step is added before a sleep": (
+    "a step is added after the current sleep": (
         lambda run: run.sleep(hours=1),
-        lambda run: (ask(run), run.sleep(hours=1)),
-    ),
-    "many steps are added before a sleep": (
-        lambda run: (ask(run), run.sleep(hours=1)),
-        lambda run: (ask(run), [run.step(str, number) for number in range(300)], run.sleep(hours=1)),
+        lambda run: (run.sleep(hours=1), ask(run)),
     ),
     "a step before a sleep is removed": (
         lambda run: (ask(run), run.sleep(hours=1)),

@@ -1,15 +1,18 @@
-"""A wait with a type returns that type, and a value that does not fit can be corrected."""
+"""A notification arrives as it was sent, and one that does not fit its wait is set aside."""
 
+import re
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 import pydantic
 import pytest
 
-from postroom import AsyncRun, Run, event_status, flow, notify_flow, rewind_flow
-from postroom.errors import DeclarationError, FlowChanged, PostroomError
-from tests.extensions.flows.effects import requeue
+from postroom import AsyncRun, Run, event_status, flow, list_flows, notify_flow, rewind_flow
+from postroom.base.wire import headers as h
+from postroom.errors import DeclarationError, FlowChanged
 
 
 @dataclass
@@ -71,33 +74,101 @@ def test_an_async_flow_gets_the_type(postroom):
     assert sell.result(flow_id) is True
 
 
-def test_a_corrected_value_mends_a_flow_that_is_being_retried(postroom, caplog):
+@pytest.mark.parametrize(
+    "value",
+    [
+        Decimal("9.50"),
+        {"amount": Decimal("9.50"), "at": datetime(2027, 1, 9, tzinfo=UTC), "ids": {UUID(int=7)}},
+        {7: b"bytes"},
+        timedelta(days=1),
+    ],
+    ids=repr,
+)
+def test_a_standard_type_arrives_as_it_was_sent(postroom, value):
+    shop = Shop(Any)
+    for count in (1, 2):
+        shop.notify(value)
+        postroom.drain()
+        assert shop.values == [value] * count
+
+
+def test_wait_for_any_keeps_the_type_and_passes_over_nothing(postroom):
+    @flow
+    def sell(run: Run) -> bool:
+        return run.wait_for_any("paid", "refunded") == ("refunded", Decimal("9.50"))
+
+    flow_id = sell.enqueue()
+    notify_flow(sell, flow_id, "refunded", Decimal("9.50"))
+    assert sell.result(flow_id) is True
+
+
+def test_a_notification_with_types_is_still_deduplicated(postroom):
+    shop = Shop(Any)
+    for amount in ("1", "2"):
+        notify_flow(shop.flow, shop.id, "paid", Decimal(amount), notification_id="payment")
+    postroom.drain()
+    assert shop.values == [Decimal(1)]
+
+
+def test_an_own_class_never_arrives_as_a_dict(postroom):
+    shop = Shop(Any)
+    shop.notify(PAYMENT)
+    postroom.drain()
+    assert shop.values == []
+    assert "the Payment that was sent would arrive as something else" in list_flows("shop")[0].set_aside
+
+
+def test_a_flow_that_an_earlier_release_has_begun_gets_plain_json(postroom, monkeypatch):
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(h, "TYPED_FLOW", "unknown")
+        shop = Shop(Any)
+        postroom.drain()
+    shop.notify(Decimal("9.50"), PAYMENT)
+    postroom.drain()
+    assert shop.values == ["9.50", RIGHT]
+
+
+def test_a_value_that_does_not_fit_is_set_aside(postroom, caplog):
     shop = Shop(Payment)
     shop.notify(WRONG)
-    with pytest.raises(PostroomError, match=rf"'paid' for flow 'shop' {shop.id} does not fit .*Payment: .*amount"):
-        postroom.drain()
+    postroom.drain()
+    (waiting,) = list_flows("shop")
+    assert waiting.state == "waiting"
+    assert re.match(r"the notification 'paid' does not fit the type .*Payment: .*amount", waiting.set_aside)
+    assert f"flow 'shop' {shop.id} keeps waiting, because" in caplog.text
     shop.notify(RIGHT)
     postroom.drain()
+    assert list_flows("shop")[0].set_aside == ""
     shop.notify({"amount": "1"})
     postroom.drain()
     assert (shop.values, shop.state) == ([PAYMENT, Payment(Decimal(1))], "done")
-    assert caplog.text.count("The flow skips this notification") == 1
 
 
-@pytest.mark.parametrize("correction", ["value", "type"])
-def test_a_correction_and_a_requeue_mend_a_dead_flow(postroom, correction):
+def test_the_deadline_fires_after_a_value_that_does_not_fit(postroom):
+    @flow
+    def sell(run: Run) -> str:
+        try:
+            return str(run.wait_for("paid", timeout=3600, type=Payment))
+        except TimeoutError:
+            return "reminded"
+
+    flow_id = sell.enqueue()
+    postroom.advance(0)
+    notify_flow(sell, flow_id, "paid", WRONG)
+    postroom.advance(3500)
+    assert list_flows(sell)[0].set_aside
+    postroom.advance(200)
+    assert sell.result(flow_id) == "reminded"
+
+
+def test_a_corrected_type_takes_the_value_that_was_set_aside(postroom):
     shop = Shop(Payment)
-    postroom.drain()
     shop.notify(WRONG)
-    assert postroom.drain(raises=False).buried == 1
-    if correction == "value":
-        shop.notify(RIGHT)
-    else:
-        shop.type = dict[str, str]
     postroom.drain()
-    requeue("shop")
+    shop.type = dict[str, str]
+    shop.notify(RIGHT)
     postroom.drain()
-    assert shop.values == [PAYMENT if correction == "value" else WRONG]
+    assert shop.values == [WRONG, RIGHT]
 
 
 def test_a_type_can_be_added_while_the_flow_waits(postroom):

@@ -48,6 +48,12 @@ _ENVELOPE: Final = b'{"result":'
 """A result goes through the codec as the only argument of a call, whose JSON begins with this."""
 
 
+_SET_OPERATIONS: Final = """
+    __and__ __or__ __sub__ __xor__ __rand__ __ror__ __rsub__ __rxor__
+    copy difference intersection symmetric_difference union
+""".split()  # noqa: SIM905
+
+
 class SortedSet(set[Any]):
     """A set that iterates in the same order in every process, so that a loop over it can be replayed."""
 
@@ -60,6 +66,16 @@ class SortedFrozenSet(frozenset[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         return iter(in_order(frozenset.__iter__(self)))
+
+
+def _keeping_order(operation: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps a method that returns a new set, which would have the base class."""
+    return lambda *operands: with_sorted_sets(operation(*operands))
+
+
+for _class, _base in ((SortedSet, set), (SortedFrozenSet, frozenset)):
+    for _name in _SET_OPERATIONS:
+        setattr(_class, _name, _keeping_order(getattr(_base, _name)))
 
 
 def with_sorted_sets(value: Any) -> Any:

@@ -181,8 +181,8 @@ def _await_details(broker: Broker, queue: str, id_prefix: str) -> FlowDetails | 
 
 
 def redact_flow(flow: Flow) -> Flow:
-    """Returns a copy of a flow without its tenant and its error's message, which may quote a payload."""
-    flow = structs.replace(flow, tenant="")
+    """Returns a copy of a flow without its tenant and the messages that may quote a payload."""
+    flow = structs.replace(flow, tenant="", set_aside="it does not fit" if flow.set_aside else "")
     if step := failed_step(flow.error):
         error_type = format_error(extract_exception(flow.error, step), with_payload=False)
         return structs.replace(flow, error=prefix_with_step(step, error_type))
@@ -214,7 +214,7 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     failed_steps = details.failed_steps if flow.state == "done" else []
     if flow.state == "dead":
         level = "critical"
-    elif failed_steps or flow.pause or flow.cancelling or (event and event.error):
+    elif failed_steps or flow.pause or flow.cancelling or flow.set_aside or (event and event.error):
         level = "warning"
     else:
         level = "ok"

@@ -1,9 +1,10 @@
-"""Describes code that has no name by which a checkpoint could refer to it: a lambda, or the place of a sleep."""
+"""Describes code that has no name by which a checkpoint could refer to it: a lambda, a loop, or a sleep's place."""
 
 import dis
+import sys
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Final
 from zlib import crc32
 
@@ -61,3 +62,35 @@ def walk_code(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from walk_code(constant)
+
+
+def loop_values() -> list[object]:
+    """Returns the values of the variables that the loops around the caller assign, in all the calling functions."""
+    values = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if not frame.f_globals.get("__name__", "").startswith("postroom."):
+            variables = frame.f_locals
+            names = _assigned_in_loops(frame.f_code, frame.f_lasti)
+            values += [variables[name] for name in names if name in variables]
+        frame = frame.f_back
+    return values
+
+
+@lru_cache(1000)
+def _assigned_in_loops(code: CodeType, offset: int) -> frozenset[str]:
+    """Returns the variables that are assigned in the loops around an instruction. A loop ends in a backward jump.
+    The jumps of ``await`` and those that return from an ``except`` block have another name."""
+    instructions = list(dis.get_instructions(code))
+    loops = [
+        range(instruction.argval, instruction.offset)
+        for instruction in instructions
+        if instruction.opname == "JUMP_BACKWARD" and instruction.argval <= offset < instruction.offset
+    ]
+    names: set[str] = set()
+    for instruction in instructions:
+        is_store = instruction.opname.startswith(("STORE_FAST", "STORE_DEREF"))
+        if is_store and any(instruction.offset in loop for loop in loops):
+            stored = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+            names.update(stored[:1] if instruction.opname == "STORE_FAST_LOAD_FAST" else stored)
+    return frozenset(names)

@@ -43,6 +43,8 @@ class Details(Struct, frozen=True, omit_defaults=True):
         jobs: The locations of the jobs that are named differently from their functions, by their names.
         queue: The step's queue, if it runs on one of the application's queues.
         job_queues: The queues of the items that are jobs with options. Release 0.8 and earlier do not store them.
+        captured: The hashes of what the function has captured, by name. Release 0.11 and earlier do not store them.
+        varying: Those of these names whose values have differed between the function's calls.
     """
 
     fields: dict[str, str] = {}
@@ -56,6 +58,8 @@ class Details(Struct, frozen=True, omit_defaults=True):
     jobs: dict[str, str] = {}
     queue: str = ""
     job_queues: list[str] = []
+    captured: dict[str, str] = {}
+    varying: list[str] = []
 
     @property
     def child_queues(self) -> set[str]:

@@ -1,7 +1,7 @@
 """Runs a flow's function for one delivery of its event."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
@@ -18,7 +18,6 @@ from postroom.extensions.output.writer import destination_in_flow
 from .definition import Definition
 from .execution import Execution
 from .journal import FlowAlreadyEnded, Journal, LeaveFunction
-from .lookahead import lookaheads
 from .run import AsyncRun, Run
 from .step_context import call_in_thread
 
@@ -30,12 +29,12 @@ def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payloa
     another event, it returns None and marks the result as deferred. Raises what the executor is to report."""
     attempt, returned, error = current_attempt(), None, None
     try:
-        for execution, fresh_payload in _replays(definition, attempt, Journal(definition, attempt), payload):
-            try:
-                returned, error = _refuse_unfinished(definition, function(Run(execution), fresh_payload)), None
-            except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
-                error = raised
-            execution.on_return(error)
+        execution = _begin(definition, attempt, Journal(definition, attempt))
+        try:
+            returned = _refuse_unfinished(definition, function(Run(execution), payload))
+        except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
+            error = raised
+        execution.on_return(error)
         execution.conclude(returned, error)
     except FlowAlreadyEnded as ended:
         return ended.result
@@ -56,14 +55,14 @@ async def run_async_flow(
     attempt, returned, error = current_attempt(), None, None
     try:
         journal = await call_in_thread(partial(Journal, definition, attempt))
-        for execution, fresh_payload in _replays(definition, attempt, journal, payload):
-            execution.task = asyncio.current_task()
-            try:
-                execution.function_call = call = function(AsyncRun(execution), fresh_payload)
-                returned, error = _refuse_unfinished(definition, await call), None
-            except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
-                error = _without_group(raised)
-            execution.on_return(error)
+        execution = _begin(definition, attempt, journal)
+        execution.task = asyncio.current_task()
+        try:
+            execution.function_call = call = function(AsyncRun(execution), payload)
+            returned = _refuse_unfinished(definition, await call)
+        except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
+            error = _without_group(raised)
+        execution.on_return(error)
         if execution.has_left:
             execution.conclude(returned, error)  # this stores nothing
         if isinstance(error, asyncio.CancelledError | SystemExit):
@@ -78,25 +77,13 @@ async def run_async_flow(
     return _raise_or_defer_result(attempt, error)
 
 
-def _replays(
-    definition: Definition, attempt: Attempt, journal: Journal, payload: Any
-) -> Iterator[tuple[Execution, Any]]:
-    """Yields the replays that the caller must run, each with its payload. The last one counts. There is only one
-    unless a deploy has added a step. The others decode the payload again, because the function may change it."""
+def _begin(definition: Definition, attempt: Attempt, journal: Journal) -> Execution:
+    """Returns the replay for this delivery, and makes it the one of the current context."""
     _watch_progress()
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
     destination_in_flow.set(execution.output_destination)
-    yield execution, payload
-    if not execution.needs_lookahead:
-        return
-    destination_in_flow.set(lambda is_restart: None)
-    for lookahead in lookaheads(definition, attempt, journal):
-        yield lookahead, definition.job.decode(journal.event)
-    execution = Execution(definition, attempt, journal)
-    _execution.set(execution)
-    destination_in_flow.set(execution.output_destination)
-    yield execution, definition.job.decode(journal.event)
+    return execution
 
 
 def _refuse_unfinished(definition: Definition, returned: Any) -> Any:

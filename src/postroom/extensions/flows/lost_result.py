@@ -24,7 +24,7 @@ from postroom.extend import is_own_package
 
 log = logging.getLogger("postroom")
 
-USES: Final = """
+_USES: Final = """
     abs add and bool bytes call contains eq float floordiv format ge getitem gt hash index int invert iter le len lt
     mod mul ne neg or pos pow radd rand rfloordiv rmod rmul ror round rsub rtruediv setitem str sub
     truediv xor
@@ -158,5 +158,5 @@ class LostResult:
         )
 
 
-for _use in USES:
+for _use in _USES:
     setattr(LostResult, f"__{_use}__", LostResult._refuse)

@@ -285,7 +285,10 @@ def _delivered(stored: StoredFlow | None, arrived: DeliveryInput) -> Transition:
     resumed = record.event
     if stored.state is FlowState.DEAD and h.STEP in event.headers and not record.turn:
         # The parent may have corrected the arguments. The time still identifies the first start.
-        resumed = replace(template(event), published=resumed.published)
+        corrected = template(event)
+        if h.TYPED_FLOW in resumed.headers:
+            corrected.headers[h.TYPED_FLOW] = True
+        resumed = replace(corrected, published=resumed.published)
     return _suspended(replace(stored, runner=token), Suspension(), event=resumed), FollowUp.ARM
 
 
@@ -298,7 +301,9 @@ def _is_settled(stored: StoredFlow, start: Message) -> bool:
 
 
 def _begun(arrived: DeliveryInput, **changes: object) -> StoredFlow:
-    record = FlowRecord(arrived.queue, template(arrived.event), lease=arrived.lease, instance=arrived.lease)
+    start = template(arrived.event)
+    start.headers[h.TYPED_FLOW] = True
+    record = FlowRecord(arrived.queue, start, lease=arrived.lease, instance=arrived.lease)
     return StoredFlow(FlowState.RUNNING, token_of(arrived.event), replace(record, **changes))
 
 

@@ -55,12 +55,14 @@ class JobCall(Struct, omit_defaults=True):
 
 
 class FlowNotification(Struct, tag="notification"):
-    """The payload of ``notify_flow``. Without an ``event_id``, it is deduplicated by the id of its event."""
+    """The payload of ``notify_flow``. Without an ``event_id``, it is deduplicated by the id of its event.
+    ``note`` is that of ``notification_values``."""
 
     flow: str
     name: str
     value: Any
     event_id: str = ""
+    note: str = ""
 
 
 class FlowCancellation(Struct, tag="cancellation", omit_defaults=True):

@@ -1,43 +1,19 @@
-"""The notifications that one replay of a flow has not taken yet, and the types of their values."""
+"""The notifications that one replay of a flow has not taken yet."""
 
+import heapq
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
+lazy import logging
 
-from postroom.base.system.annotations import without_metadata
-from postroom.base.wire.codec import BadBody, Codec, name_of, refuse_unknown
-from postroom.base.wire.pydantic_types import decoded_by_pydantic
-from postroom.base.wire.values import ANY, may_contain_sets, with_sorted_sets
-from postroom.errors import DeclarationError, FlowChanged, PostroomError
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody
+from postroom.errors import FlowChanged
 from postroom.extensions.results.results import ResultRow
 
 from .journal import Journal
-
-
-class NotificationType:
-    """Decodes the values for a wait of the flow that ``flow`` describes. Raises DeclarationError if ``annotation`` is
-    no type that JSON can have."""
-
-    def __init__(self, annotation: Any, flow: str) -> None:
-        self.name = name_of(annotation)
-        self._codec: Codec[Any] | None = None
-        if annotation in (Any, object):
-            return
-        try:
-            self._codec = Codec(annotation)
-            self._is_by_pydantic = decoded_by_pydantic(annotation)
-            if not self._is_by_pydantic:
-                refuse_unknown(annotation)
-        except DeclarationError as error:
-            raise DeclarationError(f"{flow} cannot wait for a value of the type {self.name}: {error}") from error
-
-    def decode(self, body: bytes) -> Any:
-        """Returns the value, whose sets iterate alike in every replay. Raises BadBody."""
-        if self._codec is None:
-            return ANY.decode(body, "")
-        value = self._codec.decode(body)
-        if self._is_by_pydantic or may_contain_sets(without_metadata(self._codec.type)):
-            return with_sorted_sets(value)
-        return value
+from .notification_values import NotificationType
+from .record import NOTIFIED, TakenNotification
 
 
 class Notifications:
@@ -50,37 +26,33 @@ class Notifications:
         self._flow = f"{flow} {journal.id}"
         self._next_index: dict[str, int] = {}
 
-    def first(self, names: Sequence[str]) -> ResultRow | None:
-        """Returns the oldest notification with one of these names that has not been taken."""
-        candidates = (next(self._untaken(name), None) for name in names)
-        return min(filter(None, candidates), key=lambda candidate: candidate.at, default=None)
-
     def last_seen(self, name: str) -> int:
         rows = self._journal.history.notifications.get(name)
         return max(rows[-1].item if rows else 0, self.taken.get(name, 0))
 
-    def first_fitting(self, name: str, value_type: NotificationType) -> tuple[int, list[int]]:
-        """Returns the number of the first untaken notification whose value fits, and those of the ones before it,
-        which it corrects. There must be an untaken one. Raises PostroomError if none fits."""
-        problems: dict[int, str] = {}
-        for row in self._untaken(name):
+    def first_fitting(
+        self, names: Sequence[str], value_type: NotificationType, until: float | None
+    ) -> tuple[TakenNotification | None, str]:
+        """Returns the oldest untaken notification with one of these names whose value fits, or None. It also returns
+        why the latest one before it does not fit, or an empty string. ``until`` is the wait's deadline."""
+        skipped: defaultdict[str, list[int]] = defaultdict(list)
+        problem = ""
+        for row in heapq.merge(*map(self._untaken, dict.fromkeys(names)), key=lambda row: row.at):
+            name = row.step.removeprefix(NOTIFIED)
             try:
-                value_type.decode(row.body)
+                self._decode(row, value_type)
             except BadBody as error:
-                problems[row.item] = self._describe_misfit(name, value_type, error)
-                continue
-            for problem in problems.values():
-                import logging  # A command's --help imports this module.
-
-                logging.getLogger("postroom").warning(
-                    "%s. The flow skips this notification, and uses a later one that fits", problem
-                )
-            return row.item, list(problems)
-        # A flow does not retry WrongPayload, and here a retry finds a correction that has arrived meanwhile.
-        raise PostroomError(
-            f"{problems[max(problems)]}. Send a value that fits, with another notification_id if it had one, or "
-            "change the type. Then requeue the flow if it has become a dead letter"
-        )
+                skipped[name].append(row.item)
+                problem = self._describe_misfit(name, value_type, error)
+            else:
+                return TakenNotification(name, row.item, until, skipped[name]), problem
+        if problem:
+            logging.getLogger("postroom").warning(
+                "%s keeps waiting, because %s. Send a value that fits, with another notification_id if it had one",
+                self._flow,
+                problem,
+            )
+        return None, problem
 
     def take(self, name: str, skipped: Sequence[int], value_type: NotificationType, checkpoint: str) -> Any:
         """Takes the notification that has ended the wait ``checkpoint``, and returns its value. Raises FlowChanged
@@ -90,13 +62,20 @@ class Notifications:
         row = next(self._untaken(name))
         self.taken[name] = row.item
         try:
-            return value_type.decode(row.body)
+            return self._decode(row, value_type)
         except BadBody as error:
             raise FlowChanged(
-                f"{self._describe_misfit(name, value_type, error)}. The flow has already gone on with this value. "
-                "Change the type and requeue the flow, or wait for another value with rewind_flow, or: "
+                f"{self._flow} cannot continue: {self._describe_misfit(name, value_type, error)}. The flow has "
+                "already gone on with this value. Change the type and requeue the flow, or wait for another value "
+                "with rewind_flow, or: "
                 f"{self._journal.history.rewind_command(checkpoint)}"
             ) from None
+
+    def _decode(self, row: ResultRow, value_type: NotificationType) -> Any:
+        """Returns a notification's value. A flow that release 0.11 has begun expects plain JSON. Raises BadBody."""
+        start = self._journal.record.event
+        _, _, note = row.source.partition("\n")
+        return value_type.decode(row.body, note if start is not None and h.TYPED_FLOW in start.headers else "")
 
     def _untaken(self, name: str) -> Iterator[ResultRow]:
         rows = self._journal.history.notifications.get(name, ())
@@ -109,4 +88,4 @@ class Notifications:
                 yield rows[index]
 
     def _describe_misfit(self, name: str, value_type: NotificationType, error: BadBody) -> str:
-        return f"the notification {name!r} for {self._flow} does not fit the type {value_type.name}: {error}"
+        return f"the notification {name!r} does not fit the type {value_type.name}: {error}"

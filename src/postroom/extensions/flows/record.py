@@ -27,7 +27,7 @@ which would keep the id from being published again."""
 
 UPCOMING: Final = "!>"
 """The prefix of the row which says that the flow was about to run the step whose name follows, or has tried it. So
-that step is no replacement for the one before it."""
+a deploy may remove the step before it."""
 
 CORRECTION: Final = "!~"
 """The prefix of the rows of the module ``corrections``."""
@@ -55,7 +55,7 @@ class Suspension(Struct, frozen=True, omit_defaults=True):
     ``operation`` is the name of the sleep, wait or parallel step. ``items`` is the number of the step's results.
     ``notifications`` maps each awaited name to the number of the last notification that the flow has seen. ``until``
     is the end of the sleep or the deadline of the wait, in seconds since the epoch. ``sleep`` is set if the sleep
-    has just begun.
+    has just begun. ``set_aside`` says why the latest notification has not ended the wait.
     """
 
     operation: str = ""
@@ -63,6 +63,7 @@ class Suspension(Struct, frozen=True, omit_defaults=True):
     notifications: dict[str, int] = {}
     until: float | None = None
     sleep: SleepCall | None = None
+    set_aside: str = ""
 
 
 class TakenNotification(Struct, frozen=True, omit_defaults=True):

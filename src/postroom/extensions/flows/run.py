@@ -79,16 +79,20 @@ class _Operations:
             self._execution.refuse(f"must give a step on queue {queue.name!r} one payload: run.step(QUEUE, payload)")
         return args
 
-    def _each(self, function: Any, values: list[Any], once: bool, return_exceptions: bool) -> Operation[list[Any]]:
+    def _each(self, function: Any, listed: steps.Listed, once: bool, return_exceptions: bool) -> Operation[list[Any]]:
+        values = listed.values
+        steps.check_count(len(values))
         if isinstance(function, Queue):
             items = steps.in_queue(function, values, once=once, options=self._options)
         else:
             check(function, may_be_async=True)
             calls = [partial(function, value) for value in values]
             items = steps.of_function(self._execution.definition, function, calls, once=once, options=self._options)
+        items.callers_order = listed.callers_order
         return (yield from self._execution.parallel(items, return_exceptions=return_exceptions))
 
     def _all(self, calls: Sequence[Callable[[], Any]], once: bool, return_exceptions: bool) -> Operation[list[Any]]:
+        steps.check_count(len(calls))
         items = steps.of_calls(self._execution.definition, calls, once=once, options=self._options)
         return (yield from self._execution.parallel(items, return_exceptions=return_exceptions))
 
@@ -200,16 +204,16 @@ class Run(_Operations):
 
         Args:
             function: A function, a job or a flow that takes one item, or a ``Queue`` in which each item is enqueued.
-            items: The items.
+            items: Up to 100,000 items. Sort a set that you have made yourself, because it has no order.
             once: Each call runs as in ``Run.once``.
             return_exceptions: The list has a ``StepFailed`` in place of each missing result, and none is raised.
 
         Raises:
             StepFailed: A call has failed permanently. It is raised when all calls have ended.
         """
-        values = steps.listed(items)  # a generator may run steps of its own
+        listed = steps.listed(items)  # a generator may run steps of its own
         with self._execution:
-            return complete(self._each(function, values, once=once, return_exceptions=return_exceptions))
+            return complete(self._each(function, listed, once=once, return_exceptions=return_exceptions))
 
     def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
         """Calls different functions in parallel, like ``each``: ``run.all(partial(resize, a), partial(scan, a))``.
@@ -241,9 +245,8 @@ class Run(_Operations):
         Args:
             name: The name of the notification.
             timeout: Seconds, a ``timedelta`` or a ``datetime``, up to a year ahead.
-            type: The type of the value, which can be any that a job's argument can have. Default: plain JSON. A value
-                that does not fit fails the flow's attempt with an error that the function cannot catch. It is
-                skipped once a later value fits.
+            type: The type of the value, which can be any that a job's argument can have. Standard types, such as
+                ``Decimal``, need none. A value that does not fit is set aside, and the flow keeps waiting.
 
         Raises:
             TimeoutError: The timeout is over. A notification that was sent before then wins.

@@ -42,6 +42,7 @@ from .functions import as_json
 from .later_starts import find_new_start
 from .machine import CancelAgainInput, CancelInput, FollowUp, began_after, is_later_start
 from .messages import FlowCancellation, FlowNotification, Signal, Timeout, Timer, message_for
+from .notification_values import note_for
 from .record import NOTIFIED, FlowRecord, StoredFlow
 from .running_steps import interrupt_items
 from .store import FlowStore, seconds_until
@@ -82,7 +83,7 @@ def notify_flow(
         queue: The flow, its ``Queue``, or the queue's name.
         flow_id: The id that ``enqueue`` has returned.
         name: The name of the notification: 1 to 128 printable characters.
-        value: Any value that can be JSON.
+        value: Any value that a job's argument can be. For an instance of your own class, the wait needs a ``type``.
         notification_id: Of several notifications with the same name and id, the flow gets only the first. After
             ``Run.restart``, it remembers the 100 newest of those that it has taken.
 
@@ -155,9 +156,10 @@ def new_notification(
     check_name(name)
     try:
         data = as_json(value)
+        note = note_for(value)
     except WrongReply as error:
         raise WrongPayload(f"the value of notification {name!r} must be JSON: {error}") from error
-    return FlowNotification(flow_id, name, data, notification_id or "")
+    return FlowNotification(flow_id, name, data, notification_id or "", note)
 
 
 def check_name(name: str) -> None:
@@ -244,12 +246,13 @@ def _store_notification(
     flow = notification.flow
     step = NOTIFIED + notification.name
     body = to_json(notification.value)
+    noted = f"{source}\n{notification.note}" if notification.note else source
     taken = 0 if stored is None else stored.record.taken.get(notification.name, 0)
     while True:
         last, is_duplicate = store.results.last_item(flow, step, source)
         item = max(last, taken) + 1
         if is_duplicate or store.results.add(
-            flow, step, item, StepState.DONE, source, body, NOTIFICATION_RETENTION, at=sent
+            flow, step, item, StepState.DONE, noted, body, NOTIFICATION_RETENTION, at=sent
         ):
             break  # otherwise a concurrent notification has taken this number
     latest = store.wake_if_ready(flow)

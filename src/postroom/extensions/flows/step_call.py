@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from . import old_data
+from .captures import NOTHING
 from .fingerprint import (
     OPAQUE,
     Details,
@@ -37,6 +38,7 @@ class CheckpointMatch(Enum):
     MOVED = auto()
     """It is the same call of a function that has moved to another module."""
     OTHER_ARGUMENTS = auto()
+    OTHER_CAPTURES = auto()
     UNCLEAR = auto()
     """It may be the same work, so the call must not run."""
     UNRELATED = auto()
@@ -57,8 +59,8 @@ class StepCall:
         parallel: str = "",
     ) -> None:
         self.base = name or base
-        self._function = "" if parallel else identity_of(functions[0])
-        self.identity = (parallel or self._function) if name is None else NAMED + name
+        self.function = "" if parallel else identity_of(functions[0])
+        self.identity = (parallel or self.function) if name is None else NAMED + name
         self.location = parse_identity(self.identity).location
         self.digest = call_digest_of(arguments)
         self.jobs = jobs_among(functions)
@@ -68,6 +70,19 @@ class StepCall:
         self._fields: dict[str, str] | None = None
         self._arguments = arguments
         self._old_arguments = old_arguments
+        self.captured = NOTHING
+        """What its function has captured, once the ``History`` has looked."""
+
+    @property
+    def target(self) -> Callable[..., Any]:
+        """The function of a step that runs in the flow's own event."""
+        return self._functions[0]
+
+    @property
+    def may_capture(self) -> bool:
+        """Whether its function is a lambda, an inner function, a bound method or an object."""
+        function = parse_identity(self.function)
+        return function.has_hash or function.is_local
 
     @property
     def fields(self) -> dict[str, str]:
@@ -83,8 +98,7 @@ class StepCall:
     @property
     def is_opaque(self) -> bool:
         """Whether different work can have this description, because an object or a closure is involved."""
-        function = parse_identity(self._function)
-        return function.has_hash or function.is_local or OPAQUE in self.fields
+        return self.may_capture or OPAQUE in self.fields
 
     def refuse_lost_results(self) -> None:
         """Raises DeclarationError if an argument is a lost result, which would fail the step after it has begun."""
@@ -98,8 +112,11 @@ class StepCall:
         findable = identity.has_module and _is_findable(self.location)
         jobs = {name: location for name, location in self.jobs.items() if name != bare_name(location)}
         details = msgspec.structs.replace(
-            parallel, fields=self.fields, function=self._function, names=self.names, findable=findable, jobs=jobs
+            parallel, fields=self.fields, function=self.function, names=self.names, findable=findable, jobs=jobs
         )
+        if self.captured is not NOTHING:
+            varying = sorted(self.captured.varying)
+            details = msgspec.structs.replace(details, captured=self.captured.hashes, varying=varying)
         path = self.location if findable and not identity.is_local else ""
         return StepSource(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
 
@@ -152,11 +169,11 @@ class StepCall:
         """Compares the call with a checkpoint that has another name, but calls a function of one of its ``names``."""
         source = source_in(text)
         function = source.path if source.identity is None else source.read_details().function
-        if not function or not self._function:
+        if not function or not self.function:
             return CheckpointMatch.UNCLEAR
-        if parse_identity(function).is_lambda != parse_identity(self._function).is_lambda:
+        if parse_identity(function).is_lambda != parse_identity(self.function).is_lambda:
             return CheckpointMatch.UNCLEAR
-        if function != self._function or not self._has_arguments_of(source):
+        if function != self.function or not self._has_arguments_of(source):
             return CheckpointMatch.UNRELATED
         return CheckpointMatch.UNCLEAR if self.is_opaque else CheckpointMatch.SAME
 

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -19,7 +20,7 @@ from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.base.wire.reply import WrongReply
 from postroom.base.wire.step_key import StepKey, item_id
-from postroom.base.wire.values import ANY, ValueType, in_order, shape_of
+from postroom.base.wire.values import ANY, SortedFrozenSet, SortedSet, ValueType, in_order, shape_of
 from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extend import (
     Attempt,
@@ -67,7 +68,7 @@ class ParallelItems(Struct):
     ``StepCall``, and ``result_types`` turn the results' JSON and shapes into values.
 
     ``jobs`` has the items that go to the queue of a job or a flow instead of ``queue``, by their number from 1.
-    ``using`` is the flow's database."""
+    ``using`` is the flow's database, and ``callers_order`` that of ``Listed``."""
 
     base: str
     identity: str
@@ -79,13 +80,7 @@ class ParallelItems(Struct):
     options: StepOptions
     jobs: dict[int, JobDefinition] = {}
     using: str | None = None
-
-    def __post_init__(self) -> None:
-        if len(self.payloads) > MAX_ITEMS:
-            raise DeclarationError(
-                f"step {self.base!r} has {len(self.payloads)} items, and the limit is {MAX_ITEMS}: take several at a"
-                " time"
-            )
+    callers_order: list[int] | None = None
 
     @property
     def are_flows(self) -> bool:
@@ -249,11 +244,32 @@ def _tenant_option(queue: Queue[Any]) -> str | None:
     return None
 
 
-def listed(items: Iterable[Any]) -> list[Any]:
-    """Returns the items as a list whose order is the same in every process. So a set is sorted, unless it has only
-    integers."""
-    is_unordered = isinstance(items, set | frozenset) and not all(type(item) is int for item in items)
-    return in_order(iter(items)) if is_unordered else list(items)
+class Listed(Struct, frozen=True):
+    """The items of ``Run.each``. If the caller has them in a set without an order, ``values`` are sorted, and
+    ``callers_order`` has their positions in the order in which the caller iterates them."""
+
+    values: list[Any]
+    callers_order: list[int] | None = None
+
+
+def listed(items: Iterable[Any]) -> Listed:
+    """Reads the items, but only one beyond the limit. A set of integers has the same order in every process."""
+    values = list(islice(items, MAX_ITEMS + 1))
+    is_plain_set = isinstance(items, set | frozenset) and not isinstance(items, SortedSet | SortedFrozenSet)
+    if not is_plain_set or all(type(value) is int for value in values):
+        return Listed(values)
+    sorted_values = in_order(iter(values))
+    positions = {value: position for position, value in enumerate(sorted_values)}
+    return Listed(sorted_values, [positions[value] for value in values])
+
+
+def check_count(count: int) -> None:
+    """Raises DeclarationError if a parallel step has too many items."""
+    if count > MAX_ITEMS:
+        raise DeclarationError(
+            f"a parallel step has more than {MAX_ITEMS:,} items, which is the limit: give each item a batch, as with "
+            "itertools.batched, or use several steps"
+        )
 
 
 def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOptions) -> ParallelItems:

@@ -48,7 +48,8 @@ UPDATE results SET source = %s WHERE {OF_EVENT} AND step = %s AND item = 0 AND s
 _ITEMS: Final = f"SELECT item FROM results WHERE {OF_EVENT} AND step = %s AND item >= %s ORDER BY item LIMIT %s"  # noqa: S608
 _ITEM_ROWS: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND step = %s AND item > 0"  # noqa: S608
 _LAST_ITEM: Final = f"""
-SELECT MAX(item), MAX(CASE WHEN source = %s THEN 1 ELSE 0 END) FROM results WHERE {OF_EVENT} AND step = %s
+SELECT MAX(item), MAX(CASE WHEN source = %s OR substr(source, 1, %s) = %s THEN 1 ELSE 0 END)
+FROM results WHERE {OF_EVENT} AND step = %s
 """  # noqa: S608
 _LAST_ITEMS: Final = f"SELECT step, MAX(item) FROM results WHERE {OF_EVENT} AND step IN ({{}}) GROUP BY step"  # noqa: S608
 _COUNT_ITEMS: Final = f"""
@@ -149,8 +150,9 @@ class FlowRows(Results):
         return [decode_row(columns) for columns in self._select(_ITEM_ROWS, self._queue, event, step)]
 
     def last_item(self, event: str, step: str, source: str) -> tuple[int, bool]:
-        """Returns the number of a step's last item, and whether any of its items has this ``source``."""
-        ((last_item, has_source),) = self._select(_LAST_ITEM, source, self._queue, event, step)
+        """Returns the number of a step's last item, and whether this is the first line of any item's ``source``."""
+        line = f"{source}\n"
+        ((last_item, has_source),) = self._select(_LAST_ITEM, source, len(line), line, self._queue, event, step)
         return int(last_item or 0), bool(has_source)
 
     def last_items(self, event: str, steps: Sequence[str]) -> dict[str, int]:

@@ -72,8 +72,8 @@ class ResultRow(Struct, frozen=True):
     """An event's own row, in which ``step`` is empty and ``item`` is 0, or the row of one of its steps.
 
     ``state`` and the JSON in ``body`` are described in ``states``. ``at`` is in seconds since the epoch. ``source``
-    is the fingerprint of a step's call, the id of a notification's event, or the token of the event that runs a
-    flow.
+    is the fingerprint of a step's call, the id of a notification's event and its note, or the token of the event
+    that runs a flow.
     """
 
     step: str

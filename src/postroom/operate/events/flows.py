@@ -88,6 +88,7 @@ class Flow(Struct):
         pause: Which pause keeps it from starting its next step, in words. It is empty if there is none.
         tenant: Its tenant, as in ``FoundJob``. That of an ended flow with a random id is known as long as the history
             has the flow.
+        set_aside: Why its latest notification has not ended its wait. It is empty if there was none.
     """
 
     queue: str
@@ -103,6 +104,7 @@ class Flow(Struct):
     turn: int = 0
     pause: str = ""
     tenant: str = ""
+    set_aside: str = ""
 
     @property
     def age(self) -> float | None:
@@ -355,6 +357,7 @@ def _flow_from_row(
         if record.step.startswith(NOTIFIED):
             flow.notification = record.step.removeprefix(NOTIFIED)
             flow.notifications = list(record.suspension.notifications) or [flow.notification]
+            flow.set_aside = record.suspension.set_aside
         elif row.state == FlowState.WAITING:
             flow.step = record.step
     return flow
@@ -390,7 +393,8 @@ def describe_situation(flow: Flow) -> str:
     """Describes what the flow waits for, how far it is, or why it is dead."""
     if flow.notification:
         deadline = "" if flow.until is None else f", until {format_time(flow.until, zone=True)}"
-        return f"notification {' or '.join(map(safe, flow.notifications))}{deadline}"
+        set_aside = f"; one is set aside, because {safe(flow.set_aside)}" if flow.set_aside else ""
+        return f"notification {' or '.join(map(safe, flow.notifications))}{deadline}{set_aside}"
     if flow.until is not None:
         return f"until {format_time(flow.until, zone=True)}"
     if flow.step:

@@ -1,6 +1,5 @@
 """Runs a program as a real flow."""
 
-import copy
 import inspect
 import time
 from datetime import UTC, datetime
@@ -8,7 +7,6 @@ from functools import partial
 
 from postroom import JobCancelled, Queue, StepFailed, assign_queue, flow, job
 from postroom.core.queues import registry
-from postroom.extensions.flows.lookahead import Lookahead
 
 from . import mail, sms
 from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, current_position, perform
@@ -79,10 +77,6 @@ class FlowCall:
         self.payload = payload
         self.name, _, self.restarts = payload.rpartition("/")
         self.journal = Journal.current
-        if isinstance(run._execution, Lookahead):  # Its results are guesses, which the journal must not see.
-            self.journal = copy.copy(Journal.current)
-            self.journal.observe = lambda position, outcome: None
-            self.journal.final_failures, self.journal.deadlines = set(), {}
         self.flow = self.journal.flows[self.name]
         self.result = []
         self.failures = []
@@ -147,7 +141,6 @@ class FlowCall:
                 self.journal.behaviours[position] = node.behaviour
                 return self.step(node.function, ORDER)
             case Added():
-                self.journal.added.add(position)
                 return self.step(node.function, ORDER + (node.function == "mail"))
             case Nested():
                 return run.step(self.nested_async if self.flow.program.is_async else self.nested)

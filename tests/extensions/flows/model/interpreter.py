@@ -129,7 +129,7 @@ class Call:
         self.cancelled = False
         self.received_counts = Counter()
         self.failure = None
-        self.ambiguous = False
+        self.may_refuse = False
         self.restarts = 0
         self.result = []
 
@@ -140,7 +140,7 @@ class Call:
         try:
             self.run_block(self.flow.program.body, f"{self.name}/0")
         except Restarted:
-            self.restarts, self.result, self.ambiguous = 1, [], False
+            self.restarts, self.result, self.may_refuse = 1, [], False
             self.run_block(self.flow.program.body, f"{self.name}/1")
         return self.result
 
@@ -173,7 +173,7 @@ class Call:
 
     def run_added_step(self, node, position):
         """Interprets a step that only some calls of the function have had."""
-        self.ambiguous |= node.function in ("mail", "other lambda") and not node.patched
+        self.may_refuse |= not node.patched
         if node.patched and not self.journal.outcomes.get(f"{position}.patched"):
             return
         self.interpreter.visited.add(position)
@@ -301,8 +301,8 @@ class Call:
         return event_status(self.flow.queue, self.flow.id).state == "waiting"
 
     def check_refused(self):
-        """Raises Refused if the flow is a dead letter because of a change that is ambiguous."""
-        if self.ambiguous and "FlowChanged" in self.interpreter.letters.get(self.flow.id, ""):
+        """Raises Refused if the flow is a dead letter because of a step that was added without a patch."""
+        if self.may_refuse and "FlowChanged" in self.interpreter.letters.get(self.flow.id, ""):
             raise Refused
 
     def check_reached(self, position):

@@ -102,8 +102,6 @@ class Journal:
         self.requeued_jobs = set()
         """The items on another queue whose own dead letter was requeued."""
         self.repaired = False
-        self.added = set()
-        """The steps that a deploy has added. They run even in a cancelled flow, on its way to where it waited."""
         self.steps_started = 0
         self.faults = 0
         self.crashes = 0
@@ -176,7 +174,7 @@ class Journal:
             self.require(
                 all(other.key != execution.key for other in others), f"{position} has the key of another step"
             )
-        if flow.cancelled_at is not None and flow.cancelled_at < actor.started_at and position not in self.added:
+        if flow.cancelled_at is not None and flow.cancelled_at < actor.started_at:
             operation = position.rpartition("[")[0] if position.endswith("]") else position
             is_compensation = flow.compensates and self.outcomes.get(operation) != CANCELLED
             # If a flow was interrupted after it published items, only its next run knows that it has to stop them.

@@ -30,10 +30,8 @@ class Step(Node):
 
 
 class Added(Node):
-    """A step that exists only after the deploy. With ``patched``, it is guarded by ``run.patched``.
-
-    Two changes are ambiguous, and may be refused: the old code calls ``mail`` too, and another lambda may be an
-    edited one."""
+    """A step that exists only after the deploy. With ``patched``, it is guarded by ``run.patched``. Otherwise a
+    flow that has passed its place refuses it."""
 
     function: str = "sms"
     patched: bool = False

@@ -71,7 +71,7 @@ class Drawer:
         if self.incidents.get(Deploy, 0) > 1 and self.choose(False, True):
             # A deploy adds a step just before one that is between two attempts.
             step = Step(self.choose("mail", self.favourite), self.choose("flaky", "failing", "broken", "works"))
-            added = Added(self.choose("mail", LOOK_ALIKES[step.function]), patched=self.choose(False, False, True))
+            added = Added(self.choose("mail", LOOK_ALIKES[step.function]), patched=self.choose(False, True))
             program = replace(program, body=(added, step, *program.body))
             history = replace(history, incidents=(Deploy(between_attempts=True), *history.incidents))
         return program, history
@@ -98,7 +98,7 @@ class Drawer:
         if kind is Added:
             return Added(
                 self.choose(LOOK_ALIKES[self.favourite], self.choose(*LOOK_ALIKES.values(), "mail")),
-                patched=self.choose(False, False, True),
+                patched=self.choose(False, True),
             )
         if kind is Wait:
             names = self.choose(NAMES[:1], NAMES[1:], self.choose(NAMES[:1], NAMES))

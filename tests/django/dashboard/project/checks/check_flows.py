@@ -9,6 +9,7 @@ from checks.clients import dashboard_site, get_html, root, staff
 from checks.sample_jobs import failing, offered, parcel, sent
 from django.test import Client
 
+from postroom import flow, notify_flow
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.history.store import store_of
@@ -163,3 +164,14 @@ def test_browsing_creates_no_queue_for_steps(root: Client, offered: str) -> None
     for queue in ("offers", "offers.steps", "offers.signals"):
         get_html(root, f"/queues/queue/{queue}/")
     assert not {"offers.steps.steps", "offers.signals.steps"}.intersection(broker().queues())
+
+
+def test_a_notification_that_is_set_aside_is_shown(staff: Client, root: Client, postroom: Any) -> None:
+    flow("approvals")(lambda run: run.wait_for("approved", type=dict[str, bool])).with_options(job_id="7").enqueue()
+    notify_flow("approvals", "7", "approved", {"ada": "yes"})
+    postroom.drain()
+    address = "/queues/queue/approvals/flow/?id=7"
+    assert re.search(
+        r'"verdict warning"[^<]*one is set aside, because .*does not fit the type', get_html(root, address)
+    )
+    assert "one is set aside, because it does not fit<" in get_html(staff, address)
