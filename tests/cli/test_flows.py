@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from postroom import Run, cancel_event, flow, notify_flow, queue_json_publish
+from postroom import Run, cancel_event, current_job, flow, notify_flow, queue_json_publish
 from postroom.cli.main import main
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
@@ -107,3 +107,16 @@ def test_a_cancelled_flow_says_so(charged: list[int], capsys: pytest.CaptureFixt
 def test_timers_are_not_retries(charged: list[int], capsys: pytest.CaptureFixture[str]) -> None:
     assert printed(capsys, "queues", "plans.signals").splitlines()[1].split()[5:7] == ["0", "0"]  # no timers
     assert printed(capsys, "retry", "plans.signals", "--all").startswith("0 jobs")
+
+
+def test_the_progress_of_a_waiting_flow_is_shown(postroom: Room, capsys: pytest.CaptureFixture[str]) -> None:
+    @flow
+    def export(run: Run) -> None:
+        current_job().progress(3, 10, "page\x1b")
+        run.wait_for("more")
+
+    export.with_options(job_id="export-1").enqueue()
+    postroom.drain(export)
+    for words in (["flows", "export"], ["flows", "export", "export-1"], ["job", "export-1"]):
+        assert "3 of 10: page\\x1b" in printed(capsys, *words)
+        assert json.loads(printed(capsys, *words, "--json"))["progress"]["done"] == 3

@@ -15,6 +15,7 @@ from postroom.base.formatting import (
     format_duration,
     format_payload,
     format_precise_duration,
+    format_progress,
     format_time,
     payload_fields,
 )
@@ -133,6 +134,8 @@ def _show(broker: Broker, args: Any) -> None:
     if situation := details.situation:
         label = "now" if situation == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
         lines.append(f"{label:9}  {situation}")
+    if details.progress:
+        lines.append(f"progress   {safe(format_progress(details.progress))}")
     if flow.pause:
         lines.append(f"{'paused':9}  no further step starts, because {safe(flow.pause)}")
     if flow.cancelling:

@@ -78,7 +78,7 @@ def _fields(story: EventStory) -> dict[str, Any]:
         "children": list(map(hit_fields, story.children.hits)),
         "gaps": story.gaps,
         "call": str(story.describe_call(with_payload=True)),
-        "progress": story.held and story.held.progress,
+        "progress": story.progress,
         "stack": execution.stack if execution else "",
         "log": story.running_log,
         "output": story.output.text,
@@ -97,6 +97,7 @@ def _format_story(story: EventStory) -> str:
         "tenant": now.tenant,
         "state": f"{hit_phase(now)}, {now.time_label} {format_time(now.at)}",
         "call": str(story.describe_call(with_payload=True)),
+        "progress": format_progress(story.progress) if story.progress else "",
         **_describe_execution(story.held),
         "blocked": describe_closure(story.closure),
         "error": first_line(now.error),
@@ -128,7 +129,7 @@ def _format_story(story: EventStory) -> str:
 def _describe_execution(held: HeldEventReport | None) -> dict[str, str]:
     if held is None:
         return {}
-    facts = {"worker": held.consumer, "progress": format_progress(held.progress) if held.progress else ""}
+    facts = {"worker": held.consumer}
     if execution := held.execution:
         limit = "" if execution.limit is None else f" of {format_duration(execution.limit)}"
         facts["running for"] = f"{format_duration(execution.seconds)}{limit}, in pid {execution.executor}"

@@ -59,8 +59,8 @@ class JobStatus(ResponseStruct, frozen=True):
         error: What the last attempt failed with, why the job has ended without a result, or why its result was not
             kept.
         due: In how many seconds it is due, if it is scheduled, retrying or sleeping.
-        progress: What the job has reported, while it runs. For a flow that waits, how many of its parallel steps
-            are done.
+        progress: What the job has reported, while it runs. A flow keeps its last report, also after its end. If it
+            has reported no numbers and waits for parallel steps, it is how many of these are done.
         result: What the job has returned, as JSON data, if the queue has ``keep_results``.
         blocked_by: What keeps the job from starting: ``queue_pause``, ``key_pause``, ``queue_hold``, ``key_hold``, or
             else None.

@@ -33,8 +33,10 @@ from postroom.extend import (
 from .flows.later_starts import find_new_start
 from .flows.record import SUSPENDED, StoredFlow, stored_in
 from .flows.signals import has_flow
+from .flows.store import stored_progress
 from .results.flow_rows import require_flow_rows
 from .results.outcomes import stored_outcome, stores_outcomes
+from .results.results import find_results
 from .results.states import ENDED, FlowState
 from .results.stored_outcome import StoredOutcome
 
@@ -46,7 +48,8 @@ OUTBOX_TIMEOUT = 5.0
 
 class EventFacts(Struct):
     """How an event stands. The first fields are those of ``JobStatus``. ``found`` is the event as the broker has
-    shown it, and ``stored`` its row in ``results``. ``is_guess`` marks an event that RabbitMQ may hold."""
+    shown it, and ``stored`` its row in ``results``. ``is_guess`` marks an event that RabbitMQ may hold, and
+    ``is_next_flow`` a start that follows a cancelled flow."""
 
     state: EventState
     outcome: Outcome | None = None
@@ -57,6 +60,7 @@ class EventFacts(Struct):
     found: InspectedEvent | None = None
     stored: StoredOutcome | None = None
     is_guess: bool = False
+    is_next_flow: bool = False
 
     @property
     def is_found(self) -> bool:
@@ -70,7 +74,19 @@ def locate(broker: Broker, queue: str, event_id: str) -> EventFacts:
     if facts is None and not broker.shows_events:
         with suppress(MissingQueue):
             facts = _look_again(broker, queue, event_id)
-    return facts or EventFacts(EventState.UNKNOWN)
+    facts = facts or EventFacts(EventState.UNKNOWN)
+    is_flow = has_flow(queue) if facts.stored is None else facts.stored.is_flow
+    if is_flow and facts.progress is None and not facts.is_next_flow:
+        facts.progress = _last_progress(broker, queue, event_id)
+    return facts
+
+
+def _last_progress(broker: Broker, queue: str, flow_id: str) -> Progress | None:
+    """Reads the row again, because the flow may have stored a later progress while its consumer was asked."""
+    rows = find_results(broker, queue)
+    if rows is None or (row := rows.one(flow_id)) is None:
+        return None
+    return stored_progress(rows, flow_id, stored_in(row))
 
 
 def _look_again(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
@@ -222,8 +238,8 @@ def _cancelled_flow(stored: StoredOutcome | None) -> StoredFlow | None:
 
 def _from_start(start: InspectedEvent) -> EventFacts:
     if start.state is EventState.DELAYED:
-        return EventFacts(start.state, due=start.due, found=start)
-    return EventFacts(EventState.READY, found=InspectedEvent(EventState.READY, start.message))
+        return EventFacts(start.state, due=start.due, found=start, is_next_flow=True)
+    return EventFacts(EventState.READY, found=InspectedEvent(EventState.READY, start.message), is_next_flow=True)
 
 
 def _was_requeued(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) -> bool:
@@ -301,7 +317,8 @@ def _from_row(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) 
         due = max(0.0, (suspension.until or 0.0) - current().clock())
         return EventFacts(EventState.DELAYED, due=due, stored=stored)
     facts = EventFacts(EventState.WAITING, stored=stored)
-    if suspension.items > 1:
+    reported = record.progress or Progress()
+    if suspension.items > 1 and reported.done is None:
         done, failed = require_flow_rows(broker, queue).count_items(event_id, suspension.operation)
-        facts.progress = Progress(done, suspension.items, failed=failed)
+        facts.progress = Progress(done, suspension.items, reported.text, failed)
     return facts

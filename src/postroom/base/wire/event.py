@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import SupportsFloat
+from typing import Final, Protocol, SupportsFloat
+from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
@@ -11,6 +12,8 @@ from postroom.base.system import time_of_day
 from . import headers as h
 from .message import Headers, Message
 from .response import ResponseStruct
+
+MAX_PROGRESS_LENGTH: Final = 100  # characters
 
 
 class Progress(ResponseStruct, frozen=True):
@@ -81,8 +84,11 @@ class Event(Struct, frozen=True):
             total=None if total is None else float(total),
             text=str(text),
         )
-        for listener in _progress_listeners:
-            listener(self.queue, self.id, report)
+        owner = progress_owners.get((self.queue, self.id))
+        if owner is None:
+            show_progress(self.queue, self.id, report)
+        else:
+            owner.report(report)
 
     def done(self) -> None:
         """Says that this job of a batch is done, so that it does not run again if the batch raises, exceeds its time
@@ -107,7 +113,21 @@ def listening_to_done(listener: Callable[[Event], None]) -> Iterator[None]:
         _done_listeners.discard(listener)
 
 
+class ProgressOwner(Protocol):
+    """Gets the reports of an event, and decides which of them to pass to ``show_progress``."""
+
+    def report(self, progress: Progress) -> None: ...
+
+
+progress_owners: Final[WeakValueDictionary[tuple[str, str], ProgressOwner]] = WeakValueDictionary()
+"""The owners of running events, by queue and id."""
+
 _progress_listeners: list[Callable[[str, str, Progress], None]] = []
+
+
+def show_progress(queue: str, event_id: str, progress: Progress) -> None:
+    for listener in _progress_listeners:
+        listener(queue, event_id, progress)
 
 
 def listen_to_progress(listener: Callable[[str, str, Progress], None]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
@@ -52,8 +52,6 @@ from .threads import QueueThreads, ThreadPool
 
 if TYPE_CHECKING:
     from .async_handlers import HandlerTasks, Slots
-
-MAX_PROGRESS_LENGTH: Final = 100  # characters
 
 Started = tuple[QueueRunner, OwnThread | None]
 """A handler, and the thread on which it has started if it needs one of its own."""
@@ -274,7 +272,7 @@ class Handlers:
             events = []
             for _ in range(len(self._progress)):  # a handler may add the next one faster than we take it
                 (queue, event_id), progress = self._progress.popitem()
-                text = storable(truncate(progress.text, MAX_PROGRESS_LENGTH))
+                text = storable(truncate(progress.text, event.MAX_PROGRESS_LENGTH))
                 events.append((queue, event_id, structs.replace(progress, text=text)))
             if events:
                 self._send(Progressed(events))

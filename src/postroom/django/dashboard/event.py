@@ -82,7 +82,7 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         "max_output": MAX_OUTPUT_LENGTH,
         "rerun_url": build_rerun_url(request.user, story),
         "execution": story.held and story.held.execution,
-        **build_progress_context(story.held.progress if story.held else None, with_payload=with_payload),
+        **build_progress_context(story.progress, with_payload=with_payload),
     }
     if children := story.children:
         context["children"] = build_hit_rows(children.hits, is_readable)

@@ -39,6 +39,7 @@ from postroom.operate.events.item_times import MAX_ATTEMPTS as MAX_ITEM_ATTEMPTS
 from postroom.operate.events.item_times import ItemTime, read_attempt_times
 from postroom.operate.queue_names import require_queue
 
+from .consumers import build_progress_context
 from .enqueue import build_rerun_url
 from .event import read_story
 from .event_display import format_error, format_full_payload
@@ -183,6 +184,8 @@ def _await_details(broker: Broker, queue: str, id_prefix: str) -> FlowDetails | 
 def redact_flow(flow: Flow) -> Flow:
     """Returns a copy of a flow without its tenant and the messages that may quote a payload."""
     flow = structs.replace(flow, tenant="", set_aside="it does not fit" if flow.set_aside else "")
+    if flow.progress is not None:
+        flow = structs.replace(flow, progress=structs.replace(flow.progress, text=""))
     if step := failed_step(flow.error):
         error_type = format_error(extract_exception(flow.error, step), with_payload=False)
         return structs.replace(flow, error=prefix_with_step(step, error_type))
@@ -240,6 +243,7 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
         "flow": flow,
         "level": level,
         "situation": situation,
+        **build_progress_context(details.progress, with_payload=True),  # The details are redacted already.
         "failed_steps": failed_steps,
         "payload": format_full_payload(details.body) if details.body else "",
         "fields": list(details.fields.items()),

@@ -2,15 +2,12 @@
 
 import inspect
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from postroom.base.exception_groups import members_of
 from postroom.base.masking import job_secrets
 from postroom.base.signals import EventCancelled
-from postroom.base.system.contexts import uninherited
-from postroom.base.wire.event import Progress, listen_to_progress
 from postroom.errors import DeclarationError, StepFailed
 from postroom.extend import Attempt, current_attempt
 from postroom.extensions.output.writer import destination_in_flow
@@ -20,8 +17,6 @@ from .execution import Execution
 from .journal import FlowAlreadyEnded, Journal, LeaveFunction
 from .run import AsyncRun, Run
 from .step_context import call_in_thread
-
-_execution: ContextVar[Execution | None] = uninherited("postroom_flow", default=None)
 
 
 def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payload: Any) -> Any:
@@ -35,6 +30,8 @@ def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payloa
         except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
             error = raised
         execution.on_return(error)
+        if execution.journal.would_lose_progress(error):
+            execution.journal.keep_progress()
         execution.conclude(returned, error)
     except FlowAlreadyEnded as ended:
         return ended.result
@@ -63,6 +60,8 @@ async def run_async_flow(
         except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
             error = _without_group(raised)
         execution.on_return(error)
+        if journal.would_lose_progress(error):
+            await call_in_thread(journal.keep_progress)
         if execution.has_left:
             execution.conclude(returned, error)  # this stores nothing
         if isinstance(error, asyncio.CancelledError | SystemExit):
@@ -78,10 +77,8 @@ async def run_async_flow(
 
 
 def _begin(definition: Definition, attempt: Attempt, journal: Journal) -> Execution:
-    """Returns the replay for this delivery, and makes it the one of the current context."""
-    _watch_progress()
+    """Returns the replay for this delivery, and directs the output of the current context to it."""
     execution = Execution(definition, attempt, journal)
-    _execution.set(execution)
     destination_in_flow.set(execution.output_destination)
     return execution
 
@@ -110,12 +107,3 @@ def _raise_or_defer_result(attempt: Attempt, error: BaseException | None) -> Non
     if error is not None:
         raise error
     attempt.result_deferred = True
-
-
-@cache
-def _watch_progress() -> None:
-    def note(queue: str, event_id: str, progress: Progress) -> None:
-        if (execution := _execution.get()) is not None:
-            execution.reports_progress = True
-
-    listen_to_progress(note)

@@ -46,6 +46,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
 from postroom.extensions.results.states import ENDED, FlowState
 
@@ -75,14 +76,20 @@ class DeliveryInput(Struct, frozen=True):
     stalled: bool = False
 
 
-class SuspendInput(Struct, frozen=True):
+class FunctionInput(Struct, frozen=True, kw_only=True):
+    """An input from the running function, with the latest ``progress`` that it has reported."""
+
+    progress: Progress | None = None
+
+
+class SuspendInput(FunctionInput, frozen=True):
     """The function has reached a sleep, a wait or a parallel step that is not over."""
 
     lease: str
     suspension: Suspension
 
 
-class RestartInput(Struct, frozen=True):
+class RestartInput(FunctionInput, frozen=True):
     """The function has called ``Run.restart``. ``event`` has the new payload."""
 
     lease: str
@@ -90,7 +97,7 @@ class RestartInput(Struct, frozen=True):
     taken: dict[str, int]
 
 
-class AmendInput(Struct, frozen=True):
+class AmendInput(FunctionInput, frozen=True):
     """The function continues, and has deleted any leftovers and the checkpoints in ``FlowRecord.forget``. With
     ``cancelled_at``, it is about to raise EventCancelled at that operation."""
 
@@ -98,7 +105,7 @@ class AmendInput(Struct, frozen=True):
     cancelled_at: str = ""
 
 
-class ReturnInput(Struct, frozen=True):
+class ReturnInput(FunctionInput, frozen=True):
     """The function has returned this JSON. It is None if EventCancelled has been raised in the function.
     ``note`` is what ``result_notes`` stores beside it, if anything."""
 
@@ -294,7 +301,8 @@ def _delivered(stored: StoredFlow | None, arrived: DeliveryInput) -> Transition:
 
 def _is_settled(stored: StoredFlow, start: Message) -> bool:
     """Returns whether a start has nothing to do for the flow that has its id: it is cancelled, or it is parked."""
-    if h.COPY in start.headers or (h.STEP not in start.headers and start.published <= stored.cutoff):
+    is_cancelled = bool(stored.cutoff) and start.published <= stored.cutoff and h.STEP not in start.headers
+    if is_cancelled or h.COPY in start.headers:
         return True
     # A new start lets a compensation that has died try again.
     return stored.is_cancelled and is_later_start(stored, start) and stored.state is not FlowState.DEAD
@@ -335,7 +343,8 @@ def _suspended(stored: StoredFlow, suspension: Suspension, **changes: object) ->
 
 
 def _continued(stored: StoredFlow, arrived: SuspendInput | RestartInput | AmendInput | ReturnInput) -> Transition:
-    record = stored.record
+    record = replace(stored.record, progress=arrived.progress or stored.record.progress)
+    stored = replace(stored, record=record)
     if isinstance(arrived, AmendInput):
         cancelled_at = arrived.cancelled_at or record.cancelled_at
         amended = replace(record, forget=[], has_leftovers=False, cancelled_at=cancelled_at)

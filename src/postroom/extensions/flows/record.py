@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
 from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.values import StoredValue
@@ -123,6 +124,8 @@ class FlowRecord(Struct, frozen=True, omit_defaults=True):
     """Why the flow is dead."""
     sleep: SleepCall | None = None
     """The latest sleep."""
+    progress: Progress | None = None
+    """What the application has last reported."""
 
     @property
     def can_resume(self) -> bool:

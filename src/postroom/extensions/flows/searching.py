@@ -19,8 +19,11 @@ def starting_event(kept: SearchedRow) -> Message | None:
 
 
 def in_kept(value: Value, kept: SearchedRow) -> bool:
-    """Does what ``SearchedRow.contains`` does, but searches an unfinished flow by the event that has started it."""
+    """Does what ``SearchedRow.contains`` does, but searches an unfinished flow by its start and its progress."""
     event = starting_event(kept)
     if event is None:
         return kept.contains(value)
+    progress = stored_in(kept.row).record.progress
+    if progress is not None and value.in_text(progress.text):
+        return True
     return value.in_text(kept.event) or in_message(value, event)

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from postroom import extend
 from postroom.base.system import time_of_day
 from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.step_key import StepKey, item_id, item_prefix
@@ -34,6 +35,7 @@ from postroom.extensions.results.results import (
     DEFAULT_RETENTION,
     MAX_RETENTION,
     ResultRow,
+    Results,
     check_epoch,
     fenced,
     require_results,
@@ -44,7 +46,7 @@ from postroom.extensions.results.states import ENDED, FlowState, StepState
 from .failure import CANCELLED, AbandonedStep, FinalFailure
 from .fingerprint import Details, details_in
 from .later_starts import copies_of, parked_starts
-from .machine import DeliveryInput, DropInput, FollowUp, Input, transition, wake_up_token
+from .machine import DeliveryInput, DropInput, FollowUp, FunctionInput, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, FlowCancellation, Timer, message_for
 from .record import NOTIFIED, PARKED, SUSPENDED, TOMBSTONE, FlowRecord, StoredFlow, stored_in, taken_in
 
@@ -111,7 +113,9 @@ class FlowStore:
             if after.state in ENDED and stored is not None and stored.record.event is not None:
                 start = stored.record.event
                 hashes = hash_call(self.queue, start)
-                OutcomeRows.of(self.results).set_arguments(flow, hashes, tenant=encode_tenant(start.headers))
+                progress = arrived.progress if isinstance(arrived, FunctionInput) else stored.record.progress
+                tenant = encode_tenant(start.headers, progress)
+                OutcomeRows.of(self.results).set_arguments(flow, hashes, tenant=tenant)
             if stored is not None and stored.state is after.state is FlowState.CANCELLED:
                 # Only the cutoff moves. The time of the flow's end stays, and so does its retention.
                 row = _row_of(after)
@@ -389,6 +393,11 @@ class FlowStore:
             if item not in finished and (queue := details.child_queue(item)):
                 children.setdefault(queue, []).append(item_id(details.seed, item))
         return children
+
+
+def stored_progress(rows: Results, flow: str, stored: StoredFlow) -> Progress | None:
+    """Returns what a flow had last reported when it came into this state."""
+    return OutcomeRows.of(rows).read_progress(flow) if stored.state in ENDED else stored.record.progress
 
 
 def _messages_for(signals: list[FlowCancellation]) -> list[Message]:

@@ -63,7 +63,8 @@ class RunningJob(Protocol):
         ``progress(3, 10, "page 3")``.
 
         It is cheap, so call it as often as you like: the worker gets the latest report up to 20 times a second. In a
-        direct call, and in a process that the job has forked, it does nothing.
+        direct call, and in a process that the job has forked, it does nothing. A flow keeps its last report while it
+        waits, and after its end.
 
         Args:
             done: How much of the work is done.

@@ -18,6 +18,7 @@ from postroom.extend import Erasure, ResultsTable, Stage, current, job_key
 from .argument_hashes import ARGUMENTS, has_argument
 from .chord_rows import task_of_part
 from .kinds import RowKind
+from .outcome_rows import progress_in
 from .output_rows import OutputRows
 from .results import DEFAULT_RETENTION, OUTPUT, Results, find_results
 from .searched_rows import SearchedRow, scan_rows
@@ -159,6 +160,8 @@ class _EventRows:
         for row in chain([self._first], rows):
             if row.row.step == ARGUMENTS:
                 self._search_arguments(row)
+                if (progress := progress_in(row.row)) is not None and erasure.value.in_text(progress.text):
+                    self._search(row, has_value=True)
                 continue
             self._search(row, has_value=_has_value(erasure, flows, row))
             if row.kind is RowKind.CELERY and not row.row.step and row.row.source:

@@ -2,18 +2,22 @@
 
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Headers
 from postroom.base.wire.tenants import tenant_headers
 from postroom.extend import ResultsTable
 
 from .argument_hashes import ARGUMENTS
-from .results import COLUMNS, MAX_RETENTION, OF_EVENT, SET_OWN, WRITE, Results
+from .results import COLUMNS, MAX_RETENTION, OF_EVENT, SET_OWN, WRITE, ResultRow, Results
 from .states import ResultState
+
+_PROGRESS: Final = "postroom-progress"
+"""The key of an ended flow's last progress, which is stored beside the headers that name its tenant."""
 
 _SET_IF_OLDER: Final = f"{SET_OWN} AND at <= %s"
 _INSERT: Final = f"INSERT INTO results (queue, event, expires, {COLUMNS}) VALUES "  # noqa: S608
@@ -43,9 +47,16 @@ class KeptResult(Struct, gc=False):
     retention: float
 
 
-def encode_tenant(headers: Headers) -> bytes:
-    """Returns those of an event's headers that name its tenant, as JSON."""
-    return msgspec.json.encode(tenant_headers(headers))
+def encode_tenant(headers: Headers, progress: Progress | None = None) -> bytes:
+    """Returns those of an event's headers that name its tenant, as JSON. A flow adds its last ``progress``."""
+    fields: dict[str, Any] = tenant_headers(headers)
+    return msgspec.json.encode(fields if progress is None else fields | {_PROGRESS: progress})
+
+
+def progress_in(row: ResultRow) -> Progress | None:
+    """Returns the progress in the row that ``set_arguments`` has written."""
+    fields = msgspec.json.decode(row.body) or {}
+    return msgspec.convert(fields.get(_PROGRESS), Progress | None)
 
 
 def set_done(table: ResultsTable, kept_results: Sequence[KeptResult]) -> bool:
@@ -87,7 +98,13 @@ class OutcomeRows(Results):
     def read_tenant(self, event: str) -> Headers | None:
         """Returns the headers that name an ended event's tenant. Release 0.11 and earlier have not stored them."""
         row = self.one(event, ARGUMENTS)
-        return None if row is None else msgspec.json.decode(row.body, type=Headers | None)
+        fields = None if row is None else msgspec.json.decode(row.body)
+        return None if fields is None else tenant_headers(fields)
+
+    def read_progress(self, event: str) -> Progress | None:
+        """Returns the last progress of a flow that has ended."""
+        row = self.one(event, ARGUMENTS)
+        return None if row is None else progress_in(row)
 
     def set_buried(
         self, event: str, reason: bytes, replaces_until: float, retention: float, source: str = ""

@@ -205,6 +205,12 @@ class FlowDetails(Struct, frozen=True):
         return self.event.where
 
     @property
+    def progress(self) -> Progress | None:
+        """The flow's last progress, unless ``situation`` has a later one."""
+        is_live = self.event is not None and self.event.state is EventState.RUNNING and self.event.progress
+        return None if is_live else self.flow.progress
+
+    @property
     def checkpoints(self) -> list[FlowStep]:
         """The steps to which the flow can be rewound now."""
         return [step for step in self.steps if step.checkpoint and self.flow.state in REWINDABLE]

@@ -9,10 +9,11 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import Struct
 
-from postroom.base.formatting import first_line, format_time
+from postroom.base.formatting import first_line, format_progress, format_time
 from postroom.base.policy.error_groups import extract_exception, failed_step, prefix_with_step
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
+from postroom.base.wire.event import Progress
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import Phase
@@ -34,7 +35,7 @@ from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
 from postroom.extensions.flows.pauses import PauseTarget, inherited_targets, own_targets
 from postroom.extensions.flows.record import NOTIFIED, FlowRecord, begun_in, stored_in, taken_in
 from postroom.extensions.flows.signals import new_notification, signals_of
-from postroom.extensions.flows.store import FlowStore
+from postroom.extensions.flows.store import FlowStore, stored_progress
 from postroom.extensions.results.flow_rows import FlowRows, count_by_state, require_flow_rows
 from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import FlowState
@@ -86,6 +87,7 @@ class Flow(Struct):
         cancelling: Whether it was cancelled, and has yet to compensate.
         turn: How often it has restarted.
         pause: Which pause keeps it from starting its next step, in words. It is empty if there is none.
+        progress: What it had last reported when it came into this state.
         tenant: Its tenant, as in ``FoundJob``. That of an ended flow with a random id is known as long as the history
             has the flow.
         set_aside: Why its latest notification has not ended its wait. It is empty if there was none.
@@ -103,6 +105,7 @@ class Flow(Struct):
     cancelling: bool = False
     turn: int = 0
     pause: str = ""
+    progress: Progress | None = None
     tenant: str = ""
     set_aside: str = ""
 
@@ -331,7 +334,8 @@ def _flow_from_row(
     row: ResultRow,
     describe_pause: Callable[[Message | None], str],
 ) -> Flow:
-    record = stored_in(row).record
+    stored = stored_in(row)
+    record = stored.record
     flow = Flow(
         queue,
         flow_id,
@@ -339,6 +343,7 @@ def _flow_from_row(
         since=row.at,
         cancelling=bool(record.cancellation),
         turn=record.turn,
+        progress=stored_progress(flow_rows, flow_id, stored),
     )
     if record.event is None:
         flow.tenant = recorded_tenant(broker, queue, flow_id)
@@ -382,8 +387,9 @@ def find_flow(broker: Broker, queue: str, prefix: str) -> Flow | None:
 
 
 def summarize_flow(flow: Flow) -> str:
-    """Describes the situation for a list of flows, preceded by notes if the flow is paused or being cancelled."""
-    phrases = [safe(flow.pause), describe_situation(flow)]
+    """Describes the situation for a list of flows, with its progress, and notes if it is paused or cancelled."""
+    progress = safe(format_progress(flow.progress)) if flow.progress else ""
+    phrases = [safe(flow.pause), progress, describe_situation(flow)]
     if flow.cancelling:
         phrases.insert(0, FLOW_IS_CANCELLING)
     return "; ".join(filter(None, phrases))

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from postroom.base.policy.report import Closure, HeldEventReport
 from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import may_be_id, time_in_id
 from postroom.base.wire.reserved_names import CELERY_RESULTS
@@ -62,6 +63,7 @@ class EventStory(Struct):
         routine_gaps: Those of the ``gaps`` that nearly every event has.
         closure: The pause or the hold for which it waits.
         held: What the consumer that holds it has answered.
+        progress: What it has reported, if it is running or is a flow.
         output: The end of its output.
         details_advice: How to have the history keep what the story lacks.
     """
@@ -81,6 +83,7 @@ class EventStory(Struct):
     gaps: list[str] = []
     closure: Closure | None = None
     held: HeldEventReport | None = None
+    progress: Progress | None = None
     output: OutputTail = OutputTail()
     details_advice: str = ""
     routine_gaps: set[str] = set()
@@ -136,6 +139,7 @@ def event_story(
     story.closure = find_closure(broker, queue, event_id, facts)
     if facts.found is None and facts.state in (EventState.READY, EventState.RUNNING):
         story.held = ask_for_details(broker, queue, event_id)
+    story.progress = (story.held and story.held.progress) or facts.progress
     story.output = read_output(broker, queue, event_id, story.output)
     hits = _unfinished_hits(broker, story, facts, seconds / 4)
     _add_attempts(broker, story, facts, hits)

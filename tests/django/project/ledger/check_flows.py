@@ -95,6 +95,24 @@ def test_what_a_cancelled_flow_has_done_once_is_forgotten(
     assert left_over() == 0
 
 
+@pytest.mark.medium
+def test_one_transaction_cancels_a_flow_and_starts_its_id_again(postroom: Room, own_queues: None) -> None:
+    @flow("bookings")
+    def wait(run: Run, number: int) -> None:
+        run.once(book, Deposit(number))
+        run.wait_for("paid")
+
+    for number in (1, 2):
+        with transaction.atomic():
+            cancel_event("bookings", "7")
+            queue_json_publish("bookings", number, event_id="7")
+            if number == 2:
+                notify_flow("bookings", "7", "paid")
+        postroom.drain()
+    assert (entries(), event_status("bookings", "7").phase) == ([1, 2], "succeeded")
+    assert left_over() == 0
+
+
 def test_a_notification_is_part_of_the_transaction(postroom: Room) -> None:
     with transaction.atomic():
         notify_flow("orders", "1", "paid")

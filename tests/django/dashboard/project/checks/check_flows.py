@@ -66,6 +66,13 @@ def test_the_actions_and_the_payloads_of_a_flow_need_their_permissions(
         assert "secret" not in get_html(staff, path)
 
 
+def test_a_flow_that_waits_shows_its_progress(root: Client, staff: Client, offered: str) -> None:
+    for path in (offered, "/queues/queue/offers/flows/", "/queues/event/offers/?id=offer-1"):
+        assert "1 of 4: the &lt;quote&gt; is out" in get_html(root, path)
+        assert "1 of 4" in get_html(staff, path)
+        assert "is out" not in get_html(staff, path)
+
+
 def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, parcel: str) -> None:
     assert "1 waiting flow<" in get_html(root, "/queues/")
     assert "1 waiting flow<" in get_html(root, "/queues/queue/parcels/")

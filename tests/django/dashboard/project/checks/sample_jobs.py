@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from postroom import Bury, Queue, Run, assign_queue, flow, queue_json_publish
+from postroom import Bury, Queue, Run, assign_queue, current_job, flow, queue_json_publish
 
 failing: list[str] = []
 sent: list[object] = []
@@ -44,6 +44,7 @@ def quote(order: str) -> None:
 @flow("offers")
 def offer(run: Run, order: str) -> None:
     run.step(partial(quote, order))
+    current_job().progress(1, 4, "the <quote> is out")
     sent.append(run.wait_for_any("accepted", "<declined>", timeout=3600))
 
 
