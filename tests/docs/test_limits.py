@@ -53,6 +53,7 @@ def expected() -> dict[str, list[float]]:
         "a step's result": [],
         "a step's name": of("extensions.flows.definition", "MAX_NAME_LENGTH"),
         "parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
+        "enqueues of one": of("extensions.flows.later_starts", "MAX_PARKED"),
         "the reply to": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "unanswered requests": of("brokers.pending_requests", "MAX_PENDING"),
         "the history": [HistoryOptions().days, HistoryOptions().size / 10**9],

@@ -7,6 +7,7 @@ import pytest
 
 from postroom import AsyncRun, Drop, Progress, Retry, current_job, flow, list_flows, notify_flow
 from postroom.base.wire import event
+from postroom.cli.main import main
 from postroom.core.runtime.runtime import broker
 from postroom.operate.events.flow_details import inspect_flow
 from postroom.operate.events.flows import summarize_flow
@@ -136,3 +137,19 @@ def test_parallel_steps_are_counted_unless_the_flow_reports_numbers(postroom, do
     flow_id = export.enqueue()
     postroom.advance(1)
     assert export.status(flow_id).progress == expected
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_an_erasure_finds_the_text_of_the_progress(postroom, has_ended):
+    @flow
+    def export(run):
+        current_job().progress(text="mailing ada@example.com")
+        if not has_ended:
+            run.wait_for("never")
+
+    flow_id = export.enqueue()
+    postroom.drain()
+    for _ in range(2):  # The first erasure only cancels a flow that waits.
+        main(["erase", "ada@example.com", "--yes"])
+        postroom.drain()
+    assert export.status(flow_id).progress is None
