@@ -179,7 +179,7 @@ class Run(_Operations):
     @overload
     def each[T, R](
         self,
-        function: Callable[[T], R] | Queue[T],
+        function: Callable[[T], R],
         items: Iterable[T],
         /,
         *,
@@ -188,14 +188,18 @@ class Run(_Operations):
     ) -> list[R]: ...
     @overload
     def each[T, R](
+        self, function: Callable[[T], R], items: Iterable[T], /, *, once: bool = ..., return_exceptions: bool
+    ) -> list[R | StepFailed]: ...
+    @overload
+    def each[T](
         self,
-        function: Callable[[T], R] | Queue[T],
+        function: _ChildFlow[[T]] | Queue[T],
         items: Iterable[T],
         /,
         *,
         once: bool = ...,
-        return_exceptions: Literal[True],
-    ) -> list[R | StepFailed]: ...
+        return_exceptions: bool = ...,
+    ) -> list[Any]: ...
     def each(
         self, function: Any, items: Iterable[Any], /, *, once: bool = False, return_exceptions: bool = False
     ) -> list[Any]:
@@ -399,12 +403,12 @@ class AsyncRun(_Operations):
         /,
         *,
         once: bool = ...,
-        return_exceptions: Literal[True],
+        return_exceptions: bool,
     ) -> list[R | StepFailed]: ...
     @overload
     async def each[T, R](
         self,
-        function: Callable[[T], R] | Queue[T],
+        function: Callable[[T], R],
         items: Iterable[T],
         /,
         *,
@@ -413,14 +417,18 @@ class AsyncRun(_Operations):
     ) -> list[R]: ...
     @overload
     async def each[T, R](
+        self, function: Callable[[T], R], items: Iterable[T], /, *, once: bool = ..., return_exceptions: bool
+    ) -> list[R | StepFailed]: ...
+    @overload
+    async def each[T](
         self,
-        function: Callable[[T], R] | Queue[T],
+        function: _ChildFlow[[T]] | Queue[T],
         items: Iterable[T],
         /,
         *,
         once: bool = ...,
-        return_exceptions: Literal[True],
-    ) -> list[R | StepFailed]: ...
+        return_exceptions: bool = ...,
+    ) -> list[Any]: ...
     async def each(
         self, function: Any, items: Iterable[Any], /, *, once: bool = False, return_exceptions: bool = False
     ) -> list[Any]:
