@@ -6,7 +6,7 @@ other objects are refused.
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -20,7 +20,7 @@ from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
 from postroom.base.wire.call_details import SHAPES
 from postroom.base.wire.recorded_classes import RecordedClasses, value_type
-from postroom.base.wire.reply import encode_result
+from postroom.base.wire.reply import WrongReply, encode_result
 from postroom.base.wire.values import ANY, UncheckedType, ValueType, apply_shape, is_vague, shape_of
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import current, is_own_package
@@ -145,7 +145,8 @@ def is_async(function: Callable[..., Any]) -> bool:
 
 @lru_cache(1000)
 def _parameter_type(function: Callable[..., Any], name: str) -> ValueType:
-    """Returns the type of a parameter. For ``*args`` and ``**kwargs``, it is that of one item."""
+    """Returns the type of a parameter. For ``*args`` and ``**kwargs``, it is that of one item. An annotation
+    that cannot be read, as under ``TYPE_CHECKING``, counts as none."""
     try:
         hint = type_hint(function, name)
         if hint is Any or isinstance(hint, TypeVar | ParamSpecArgs | ParamSpecKwargs):
@@ -153,11 +154,11 @@ def _parameter_type(function: Callable[..., Any], name: str) -> ValueType:
         if not is_vague(hint):
             hint = type_hint(function, name, include_extras=True)
         return ValueType(hint)
-    except (NameError, DeclarationError) as error:
+    except NameError:
+        return ANY
+    except DeclarationError as error:
         if _signature(function).parameters[name].kind in _VARIADIC:
             return ANY
-        if isinstance(error, NameError):
-            raise DeclarationError(f"the annotations of {name_of(function)} cannot be read: {error}") from error
         raise DeclarationError(f"the parameter {name!r} of step {name_of(function)}: {error}") from error
 
 
@@ -279,8 +280,23 @@ def portable_arguments(
         is_kept = parameter_type is ANY or (shape and not parameter_type.has_secrets)
         return value if is_kept else ANY.decode(body, "")
 
-    _convert_arguments(function, bound, portable)
+    try:
+        _convert_arguments(function, bound, portable)
+    except WrongReply as error:
+        if unreadable := _describe_unreadable(function, bound.arguments):
+            raise WrongReply(f"{error}. {unreadable}") from error
+        raise
     return [bound.args, bound.kwargs], {_NOTES: notes} if notes else {}
+
+
+def _describe_unreadable(function: Callable[..., Any], names: Iterable[str]) -> str:
+    """Returns a sentence about the first of these parameters whose annotation cannot be read, if there is one."""
+    for name in names:
+        try:
+            type_hint(function, name)
+        except NameError as error:
+            return f"The annotation of {name!r} cannot be read ({error}): import it outside `if TYPE_CHECKING`"
+    return ""
 
 
 def as_json(value: Any) -> Any:
