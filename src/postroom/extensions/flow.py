@@ -153,7 +153,9 @@ class DeclareFlow(HandlerDecorator, frozen=True):
                     name = self.queue.name
                 else:
                     name = self.queue or self.name or target.__name__
-                arguments, payload = _parameters(name, target, is_periodic=self.every is not None)
+                arguments, payload = _parameters(
+                    name, target, is_periodic=self.every is not None, has_queue=isinstance(self.queue, Queue)
+                )
                 specification = self.specify(name)
                 queue = self._queue(name, specification, arguments, payload)
                 structs.replace(self, queue=queue)._declare(name, specification, target, arguments, payload)
@@ -297,7 +299,9 @@ def _is_async(target: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is AsyncRun
 
 
-def _parameters(name: str, target: Callable[..., Any], is_periodic: bool) -> tuple[FlowArguments, Any]:
+def _parameters(
+    name: str, target: Callable[..., Any], *, is_periodic: bool, has_queue: bool
+) -> tuple[FlowArguments, Any]:
     """Returns the flow's arguments and the type of its payload. Raises DeclarationError."""
     subject = f"flow {target.__qualname__}"
     parameters = list(signature(target).parameters.values())[1:]
@@ -312,7 +316,7 @@ def _parameters(name: str, target: Callable[..., Any], is_periodic: bool) -> tup
     if is_periodic and has_default and not accepts_ticks(payload):
         # Only a payload of named arguments can leave the argument out, as a schedule must.
         return NamedArguments(name, after_run), payload_type(subject, target, after_run)
-    return SingleArgument(name, after_run), payload
+    return SingleArgument(name, after_run, has_queue=has_queue), payload
 
 
 def _queue_of_steps(queue: Queue[Any]) -> Queue[Any]:

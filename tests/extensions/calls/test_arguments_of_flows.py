@@ -1,13 +1,17 @@
 """``@flow`` takes arguments and options as ``@job`` does."""
 
+import json
+import time
 from datetime import date
 
 import pytest
 
 from postroom import Queue, Run, flow, notify_flow, queue_json_publish
+from postroom.base.wire.message import Message, new_id
 from postroom.core.publish.messages import content_of_json
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, JobFailed, WrongPayload
+from postroom.extend import send_messages
 from tests.extensions.flows.conftest import own_runtime, reset_effects  # noqa: F401
 from tests.extensions.flows.effects import do, effects
 
@@ -102,3 +106,79 @@ def test_a_flow_passes_its_options_to_its_queue(postroom):
 def test_options_that_make_no_sense_are_refused(options, error):
     with pytest.raises(DeclarationError, match=error):
         flow(**options())(two)
+
+
+def publish_by_name(name, payload):
+    """Publishes as another service does, which has only the queue's name."""
+    message = Message(new_id(), json.dumps(payload).encode(), {}, time.time())
+    send_messages(name, [message], outbox=False)
+    return message.id
+
+
+def test_another_service_may_name_the_only_parameter(postroom):
+    @flow
+    def bill(run: Run, account: int) -> int:
+        run.sleep(1)
+        return account
+
+    assert [bill.result(publish_by_name("bill", payload)) for payload in ({"account": 1}, 2)] == [1, 2]
+
+
+def test_a_value_that_may_be_the_argument_or_a_call_is_never_guessed(postroom):
+    @flow
+    def store(run: Run, data: dict) -> dict:
+        run.step(do, "stored")
+        return data
+
+    wrapped = {"data": {"size": 1}}
+    with pytest.raises(JobFailed, match="may be its argument 'data' itself, or a call"):
+        store.result(publish_by_name("store", wrapped))
+    assert not effects
+    with pytest.raises(WrongPayload, match="may be its argument"):
+        store.enqueue_many([wrapped])
+    with pytest.raises(WrongPayload, match="may be its argument"):
+        content_of_json(store.queue, wrapped)
+
+    assert store.result(publish_by_name("store", {"size": 1})) == {"size": 1}
+    assert store.result(publish_by_name("store", {"data": 1})) == {"data": 1}
+    assert store.result(store.enqueue(wrapped)) == store.result(*store.enqueue_many([(wrapped,)])) == wrapped
+
+
+def test_an_argument_that_looks_like_a_call_reaches_a_child_and_survives_a_restart(postroom):
+    @flow
+    def unpack(run: Run, data: dict) -> dict:
+        if "data" in data["data"]:
+            run.restart(data["data"])
+        return data
+
+    @flow
+    def parent(run: Run) -> dict:
+        return run.step(unpack, {"data": {"data": {}}})
+
+    assert parent.result(parent.enqueue()) == {"data": {}}
+
+
+def test_the_payload_of_a_flows_own_queue_is_its_argument(postroom):
+    queue = Queue("store", dict)
+
+    @flow(queue)
+    def store(run: Run, data: dict) -> dict:
+        return data
+
+    assert store.result(queue_json_publish(queue, {"data": {}})) == {"data": {}}
+
+
+def test_a_flow_that_has_begun_keeps_an_argument_that_looks_like_a_call(postroom):
+    def before(run: Run, payload: dict):
+        run.wait_for("go")
+
+    def after(run: Run, data: dict):
+        run.wait_for("go")
+        return data
+
+    redeploy(before)
+    flow_id = publish_by_name("sell", {"data": {}})
+    postroom.drain()
+    sell = redeploy(after)
+    notify_flow(sell, flow_id, "go")
+    assert sell.result(flow_id) == {"data": {}}

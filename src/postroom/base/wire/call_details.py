@@ -24,7 +24,8 @@ MAX_MODEL_DEPTH: Final = 5
 
 class CallDetails(Struct, frozen=True, omit_defaults=True):
     positional: int = 0
-    """How many arguments the job's decorators get by position."""
+    """How many arguments the job's decorators get by position. For a flow, 1 says that the payload is its only
+    argument, although it looks like a call by name."""
     unset: dict[str, list[str]] = {}
     """The fields that a pydantic model was not given, by the model's dotted path."""
     types: Any = None

@@ -243,12 +243,14 @@ class NamedArguments(Arguments):
 
 
 class SingleArgument:
-    """The parameter of a flow that has one, or none. Its methods correspond to those of ``NamedArguments``."""
+    """The parameter of a flow that has one, or none. Its methods correspond to those of ``NamedArguments``. If the
+    flow ``has_queue`` from the application, whatever is published there is the argument itself."""
 
     by_name = False
 
-    def __init__(self, name: str, signature: inspect.Signature) -> None:
+    def __init__(self, name: str, signature: inspect.Signature, *, has_queue: bool) -> None:
         self._name = name
+        self._has_queue = has_queue
         self._signature = signature
         self._parameter = next(iter(signature.parameters), None)
         self.defaults: dict[str, Any] = {}  # ``payload`` applies the default.
@@ -270,6 +272,21 @@ class SingleArgument:
         if type(item) is dict and item.keys() == self._signature.parameters.keys():
             return (), item
         return None
+
+    def argument_by_name(self, body: bytes) -> bytes | None:
+        """Returns the JSON of the argument if a body is written like a call by name, which has only that field."""
+        if self._has_queue or self._parameter is None or not body.lstrip().startswith(b"{"):
+            return None
+        fields = fields_in(body) or {}
+        return bytes(fields[self._parameter]) if fields.keys() == {self._parameter} else None
+
+    def unclear_call(self) -> WrongPayload:
+        """Returns the error for a value that fits both as the argument and as a call."""
+        return WrongPayload(
+            f"flow {self._name!r} has got a value that may be its argument {self._parameter!r} itself, or a call "
+            "with that argument inside. Give the argument alone, without a dict or a tuple around it. If that is "
+            f"what you did, pass it to {self._name}.enqueue"
+        )
 
     def named(self, payload: Any) -> Mapping[str, Any]:
         return {} if self._parameter is None else {self._parameter: payload}

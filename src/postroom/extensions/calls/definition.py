@@ -4,7 +4,7 @@
 
 - a **body** that is the JSON of the arguments by their names, ``{"user_id": 7}``, validated against the annotations.
   If the queue has keys, the defaults are filled in, because one of them may be the key. A flow with one parameter
-  sends the argument itself.
+  sends the argument itself. If that looks like a call by name, ``CALL_DETAILS`` says that it is positional.
 - the header ``CALL`` if the body has arguments by their names, and ``CALL_DETAILS`` for what JSON cannot say.
 - the id and the headers that ``core/publish/messages.py`` gives every message: its version, options and keys.
 
@@ -13,16 +13,17 @@ Steps of flows, schedules, edited dead letters and ``postroom publish`` get thei
 
 import inspect
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property, update_wrapper
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import Struct
 
 from postroom.base.system.annotations import signature
 from postroom.base.wire import headers as h
-from postroom.base.wire.call_details import SHAPES, details_header, details_in, types_of
-from postroom.base.wire.codec import to_json
+from postroom.base.wire.call_details import SHAPES, CallDetails, details_header, details_in, types_of
+from postroom.base.wire.codec import BadBody, to_json
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.errors import WrongPayload
 from postroom.extend import DEFINITION, PublishOptions, Route, current, message_of, queues_by_code
@@ -86,32 +87,40 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
         return self.content_of_payload(self.arguments.payload(args, kwargs), positional)
 
     def content_of_item(self, item: Any) -> Content:
-        """Returns the content for a tuple or a dict of arguments. For a flow with one parameter, the item is the
-        argument itself if that fits."""
+        """Returns the content for a tuple or a dict of arguments. For a flow with one parameter, the item may
+        also be the argument itself."""
         arguments = self.arguments
         if isinstance(arguments, Arguments):
             return self.content(*arguments.call_in(item))
+        return self._content_of_either(arguments, item, self.content_of_payload)
+
+    def _content_of_either(self, arguments: SingleArgument, value: Any, encode: Callable[[Any], Content]) -> Content:
+        """Returns the content for a value that is the only argument itself, or a call with it. Only one may fit."""
+        call = arguments.call_in(value)
+        if call is None:
+            return encode(value)
+        argument = arguments.payload(*call)
         try:
-            return self.content_of_payload(item)
+            content = encode(value)
         except WrongPayload:
-            call = arguments.call_in(item)
-            if call is None:
-                raise
-        return self.content(*call)
+            return encode(argument)
+        try:
+            encode(argument)
+        except WrongPayload:
+            return content
+        if not self.parameters:
+            return content
+        raise arguments.unclear_call()
 
     def content_of_json(self, data: Any, original: Headers | None = None) -> Content:
         """Returns the content for arguments that somebody has typed, perhaps in the place of an event with the
-        ``original`` headers. For a flow with one parameter, the data is the argument itself if that fits."""
+        ``original`` headers. For a flow with one parameter, the data may also be the argument itself."""
         arguments = self.arguments
         details = details_in(original or {})
-        headers = details_header(self.route.name, {}, 0, details.types)
-        if isinstance(arguments, SingleArgument) and (call := arguments.call_in(data)):
-            try:
-                return Content(self.route.encode(data), headers)
-            except WrongPayload:
-                return Content(self.content(*call).body, headers)
-        if not (isinstance(arguments, Arguments) and arguments.by_name and isinstance(data, dict)):
-            return Content(self.route.encode(data), headers)
+        if isinstance(arguments, SingleArgument):
+            return self._content_of_typed_argument(arguments, data, details)
+        if not (arguments.by_name and isinstance(data, dict)):
+            return Content(self.route.encode(data), details_header(self.route.name, {}, 0, details.types))
         if self._is_tick(data):
             return self.tick_content()
         payload = self._with_defaults(arguments.payload((), data))
@@ -120,6 +129,20 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
         types = types_of_defaults | details.types if isinstance(details.types, dict) else types_of_defaults
         headers = details_header(self.route.name, payload, details.positional, types or None)
         return Content(self.route.check_size(body), _ONLY_CALL | headers)
+
+    def _content_of_typed_argument(self, arguments: SingleArgument, data: Any, original: CallDetails) -> Content:
+        def encode(argument: Any) -> Content:
+            body = self.route.encode(argument)
+            return Content(body, details_header(self.route.name, {}, self._positional_in(body), original.types))
+
+        if original.positional:  # The edited event has stated that its payload is the argument itself.
+            return encode(data)
+        return self._content_of_either(arguments, data, encode)
+
+    def _positional_in(self, body: bytes) -> int:
+        """Returns 1 if a flow's only argument looks like a call by name, so that a header must say what it is."""
+        arguments = self.arguments
+        return int(isinstance(arguments, SingleArgument) and arguments.argument_by_name(body) is not None)
 
     def content_of_stored(self, payload: Any, headers: Headers) -> Content:
         """Returns the content for a payload that a schedule has stored with these headers. It may have arguments
@@ -135,8 +158,10 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
         body, types = self.route.codec.encode_noted(self.route.name, payload, is_call=True)
         if types and self.arguments.by_name and len(to_json(types)) > MAX_TYPES_IN_HEADER:
             body, types = to_json({**(fields_in(body) or {}), SHAPES: types}), SHAPES
-        headers = _ONLY_CALL if self.arguments.by_name else {}
-        named = self.arguments.named(payload)
+        headers, named = _ONLY_CALL, payload
+        if not self.arguments.by_name:
+            headers, named = {}, self.arguments.named(payload)
+            positional = self._positional_in(body)
         if positional or types or not are_plain(named):
             headers = headers | details_header(self.route.name, named, positional, types)
         return Content(self.route.check_size(body), headers)
@@ -158,7 +183,13 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
             return route.codec.decode(body)
         is_outdated = route.is_outdated(event)
         body = event.body if is_outdated else self.arguments.adapted_body(event)
-        payload = route.decode(event) if is_outdated else route.codec.decode(body)
+        try:
+            payload = route.decode(event) if is_outdated else route.codec.decode(body)
+        except BadBody:
+            argument = self._argument_by_name(event)
+            if argument is None:
+                raise
+            body, payload = argument, route.codec.decode(argument)
         if h.CALL_DETAILS not in event.headers:
             return payload
         details = details_in(event.headers)
@@ -168,6 +199,25 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
         if is_outdated:
             body = to_json(payload)
         return route.codec.restore(payload, body, self._adapted_note(types_of(event), event, body))
+
+    def refuse_unclear_call(self, event: Message) -> None:
+        """Raises WrongPayload if an event fits a flow's only parameter both as a call by name and as the argument
+        itself, and its sender has not said which it is."""
+        argument = self._argument_by_name(event)
+        if argument is None:
+            return
+        with suppress(BadBody):
+            self.route.codec.decode(event.body)
+            self.route.codec.decode(argument)
+            raise cast(SingleArgument, self.arguments).unclear_call()
+
+    def _argument_by_name(self, event: Message) -> bytes | None:
+        """Returns the JSON of a flow's only argument, if a sender without the flow's code may have named it."""
+        if not isinstance(self.arguments, SingleArgument) or h.CALL in event.headers:
+            return None
+        if details_in(event.headers).positional or self.route.is_outdated(event):
+            return None
+        return self.arguments.argument_by_name(event.body)
 
     def _adapted_note(self, note: Any, event: Message, body: bytes) -> Any:
         """Returns the note of an event's types for the ``body`` that this code reads in the place of its own."""

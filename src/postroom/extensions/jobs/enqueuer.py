@@ -91,7 +91,7 @@ class Enqueuer[**P]:
 
         Args:
             calls: A dict or a tuple of arguments for each call. For a flow with one parameter, also the arguments
-                themselves.
+                themselves. An item that fits in both ways is refused.
 
         Raises:
             PublishError: Some jobs were not stored, or may not have been. The error's ``unpublished`` has their ids.
