@@ -41,6 +41,7 @@ OPEN_TO_TASKS = (
     "postroom.base.wire.headers",
     "postroom.base.wire.plain_arguments",
     "postroom.base.wire.plain_secrets",
+    "postroom.base.wire.repetition",
     "postroom.django.connections",
     "postroom.django.discovery",
     "postroom.django.receivers",

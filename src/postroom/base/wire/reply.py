@@ -9,6 +9,7 @@ from . import headers as h
 from .codec import TOO_DEEP, BadBody, has_nan, parse, to_json
 from .encryption import MARKER, with_secret_objects
 from .message import Headers
+from .repetition import TOO_REPETITIVE, is_too_repetitive
 
 MAX_REPLY_BYTES = 1 << 20
 MAX_ERROR_NAME_LENGTH = 255
@@ -28,6 +29,7 @@ class Reply(Struct):
 def encode_result(result: object, max_bytes: int = MAX_REPLY_BYTES, subject: str = "the result") -> bytes:
     """Returns a result as JSON. Raises WrongReply, which calls it ``subject``, if it cannot be encoded or exceeds
     ``max_bytes``."""
+    refuse_repetitive(result, subject)
     try:
         body = to_json(result)
     except RecursionError:
@@ -36,6 +38,12 @@ def encode_result(result: object, max_bytes: int = MAX_REPLY_BYTES, subject: str
         raise WrongReply(f"{subject} is not JSON ({error}): return ids, or text and numbers") from error
     check_result(result, body, max_bytes, subject)
     return body
+
+
+def refuse_repetitive(result: object, subject: str) -> None:
+    """Raises WrongReply if encoding a result could exhaust the memory."""
+    if is_too_repetitive(result):
+        raise WrongReply(f"{subject} {TOO_REPETITIVE}")
 
 
 def check_result(result: object, body: bytes, max_bytes: int, subject: str = "the result") -> None:

@@ -25,7 +25,7 @@ from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, name_of, refuse_unk
 from .problem_note import with_fingerprint
 from .pydantic_types import arguments_type, decoded_by_pydantic
 from .records import fields_of, is_pydantic
-from .reply import WrongReply, check_result, encode_result
+from .reply import WrongReply, check_result, encode_result, refuse_repetitive
 from .round_trip.changes import ChangeKind, ValueChange
 from .round_trip.comparison import compare, is_builtin
 from .round_trip.expected import ExpectedType
@@ -264,6 +264,7 @@ class ValueType:
         return body, msgspec.json.encode(shape).decode()
 
     def _encode_validated(self, value: Any, max_bytes: int, subject: str) -> bytes:
+        refuse_repetitive(value, subject)
         try:
             envelope, _ = self._codec.round_trip({"result": value})
         except ConvertedTwice as error:

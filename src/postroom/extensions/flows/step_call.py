@@ -8,6 +8,9 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.wire.repetition import MAX_REPEATED_BYTES, TOO_REPETITIVE, is_too_repetitive, repeated_bytes
+from postroom.errors import WrongPayload
+
 from . import old_data
 from .captures import NOTHING
 from .fingerprint import (
@@ -26,6 +29,9 @@ from .functions import exists, identity_of, names_in
 from .identity import NAMED, parse_identity
 from .renamed_jobs import bare_name, former_locations, jobs_among
 lazy from .lost_result import refuse_within
+
+MAX_SHARED_BYTES: Final = 2**30
+"""How much the items of a parallel step may repeat in all. They often share an argument, as with ``partial``."""
 
 _is_findable: Final = lru_cache(1000)(exists)
 _IN_PLACE: Final = Details()
@@ -62,6 +68,8 @@ class StepCall:
         self.function = "" if parallel else identity_of(functions[0])
         self.identity = (parallel or self.function) if name is None else NAMED + name
         self.location = parse_identity(self.identity).location
+        if _are_items_too_repetitive(arguments) if parallel else is_too_repetitive(arguments):
+            raise WrongPayload(f"an argument of the step {self.base!r} {TOO_REPETITIVE}")
         self.digest = call_digest_of(arguments)
         self.jobs = jobs_among(functions)
         self._is_all = parallel == "all"
@@ -200,3 +208,8 @@ class StepCall:
             self._former_fields = [revealed_field_hashes(self._arguments, revealed) for revealed in choices]
             self._former_fields += [field_hashes(form, "") for form in forms_with_json(self._arguments)]
         return any(same_fields(stored, fields) for fields in self._former_fields)
+
+
+def _are_items_too_repetitive(items: list[Any]) -> bool:
+    repeated = repeated_bytes(items)
+    return repeated > MAX_REPEATED_BYTES and (repeated > MAX_SHARED_BYTES or any(map(is_too_repetitive, items)))

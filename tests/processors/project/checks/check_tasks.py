@@ -478,3 +478,8 @@ def test_a_task_has_no_time_limit_by_default() -> None:
     assignment = find_assignment("tasks.unstored.default")
     assert assignment is not None
     assert assignment.options.timeout is None
+
+
+def test_an_argument_that_repeats_a_part_too_often_is_refused() -> None:
+    with pytest.raises(WrongPayload, match="repeats a list or another part by reference"):
+        tasks.add.enqueue(["x" * 10_000] * 2_000, [])

@@ -60,6 +60,9 @@ class TypeNote(NamedTuple):
     """Whether every part is known to arrive as it was sent. Otherwise, compare the outcome."""
 
 
+_UNCHANGED: Final = TypeNote(None, is_complete=True)
+
+
 class _Context(NamedTuple):
     is_call: bool
     findings: set[bool]
@@ -72,7 +75,7 @@ def note_types(sent: Any, arriving: Any, expected: ExpectedType, *, is_call: boo
     """Returns the note that turns ``arriving`` into ``sent``. What cannot be restored is left out. Unless the value
     belongs to a call, the places that its annotation leaves open stay plain JSON."""
     if is_unchanged(sent, arriving):
-        return TypeNote(None, is_complete=True)
+        return _UNCHANGED
     context = _Context(is_call, set())
     try:
         note = _note([sent], [arriving], expected, context)
