@@ -89,6 +89,24 @@ async def awaited(run: AsyncRun, names: list[str]) -> list[str]:
     return results
 
 
+def take_turn(run: Run, key: str, action: str) -> str:
+    note("replay", n=action)
+    if action == "linger":
+        run.sleep(minutes=10)
+    elif action == "work":
+        run.step(gate, {})
+    return action
+
+
+limited = flow("limited", limit=1)(take_turn)
+per_key = flow("per_key", limit=1, limit_by="key", concurrency=4)(take_turn)
+two_at_once = flow("two_at_once", limit=2, concurrency=4)(take_turn)
+one_slot = flow("one_slot", concurrency=1)(take_turn)
+fetching_ahead = flow("fetching_ahead", concurrency=1, prefetch=10)(take_turn)
+if "TOTAL_LIMIT" in os.environ:  # RabbitMQ refuses it.
+    in_total = flow("in_total", limit=1, limit_by="key", total_limit=1)(take_turn)
+
+
 @flow("recursive", limit=1)
 def recursive(run: Run, number: int, children: int) -> int:
     return number + sum(run.step(recursive, child_number, 0) for child_number in range(children))

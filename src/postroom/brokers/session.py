@@ -227,6 +227,12 @@ class Session(ABC):
         subscription can be detected. It is 0 if the session is not subscribed, the queue is paused or held, the
         prefetch is reached, other consumers get the events, or the connection is lost. Raises BrokerError."""
 
+    async def find_blocking(self, queue: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Returns those of these running events whose end would let another start that this session does not hold,
+        because it waits for their limit or for room in the prefetch. For each waiting event it returns at most one,
+        the earliest in the list. Raises BrokerError. Only a broker with ``other_processes`` must implement it."""
+        return []
+
     @abstractmethod
     async def shared(self, queue: str) -> bool:
         """Returns whether another session subscribes to the queue. Raises BrokerError."""

@@ -12,6 +12,7 @@ import time
 import pytest
 
 from postroom import cancel_event, event_status, list_flows
+from postroom.core.consumer.processes.blocked_loop import CHECK_INTERVAL
 from postroom.core.runtime.runtime import override
 from postroom.sqlalchemy import create_tables
 from tests.core.consumer.conftest import anywhere, stage  # noqa: F401 - fixtures
@@ -28,6 +29,8 @@ def site(request, monkeypatch):
     """Returns a stage, on each broker if the test asks for ``anywhere``, whose application is this process's too."""
     site = request.getfixturevalue("anywhere" if "anywhere" in request.fixturenames else "stage")
     monkeypatch.setenv("STAGE_FOLDER", str(site.folder))
+    if not site.url.startswith("amqp"):
+        monkeypatch.setenv("TOTAL_LIMIT", "1")
     override(broker=site.url, app=APP)
     sys.modules.pop(APP, None)
     site.app = importlib.import_module(APP)
@@ -90,10 +93,75 @@ def test_a_long_wait_holds_no_slot(site):
     site.until(lambda: list_flows("plain", "sleeping"))
 
 
-def test_a_flow_stops_lingering_for_children_that_need_its_slot(site):
-    """If it lingered for each of them, it would take longer than the test waits."""
-    site.consumer(app=APP, PATIENCE="3")
-    assert result(site, "recursive", site.app.recursive.enqueue(0, 30)) == sum(range(30))
+def test_a_flow_stops_lingering_for_children_that_need_its_limit(site):
+    site.consumer(app=APP, PATIENCE=FOR_EVER)
+    assert result(site, "recursive", site.app.recursive.enqueue(0, 10)) == sum(range(10))
+
+
+def start_sleeping(site, queue, key="ada"):
+    """Enqueues a flow that stays in its worker for a long sleep, and waits until it has begun."""
+    count = site.ns("replay").count("linger")
+    flow_id = getattr(site.app, queue).enqueue(key, "linger")
+    site.until(lambda: site.ns("replay").count("linger") > count)
+    return flow_id
+
+
+def assert_stays(site, queue, count):
+    """Asserts that so many flows still run after ten checks of their worker."""
+    checked_at = time.monotonic() + 10 * CHECK_INTERVAL
+    site.until(lambda: len(list_flows(queue, "running")) < count or time.monotonic() > checked_at)
+    assert len(list_flows(queue, "running")) == count
+
+
+def test_a_flow_leaves_when_another_needs_its_limit(anywhere, site):  # noqa: F811
+    """The second worker starts late, so on RabbitMQ it takes over shards whose flows linger in the first."""
+    keys = {"limited": "bob", "per_key": "ada", "in_total": "bob"}
+    queues = [queue for queue in keys if hasattr(site.app, queue)]
+    for _ in range(2):
+        site.consumer(*(f"--queue={queue}" for queue in queues), app=APP, PATIENCE=FOR_EVER)
+        for queue in queues:
+            start_sleeping(site, queue)
+            assert result(site, queue, getattr(site.app, queue).enqueue(keys[queue], "end")) == "end"
+            assert not list_flows(queue, "running")
+            start_sleeping(site, queue)
+
+
+@pytest.mark.parametrize("queue", ["one_slot", "fetching_ahead"])
+def test_a_flow_leaves_when_another_needs_its_slot(anywhere, site, queue):  # noqa: F811
+    site.consumer("--queue", queue, app=APP, PATIENCE=FOR_EVER)
+    for options in ({}, {"urgent": True}, {"delay": 0.3}):
+        start_sleeping(site, queue)
+        assert result(site, queue, getattr(site.app, queue).with_options(**options).enqueue("bob", "end")) == "end"
+
+
+def test_a_flow_leaves_when_another_queue_needs_its_thread(site):
+    site.consumer("--processes=1", "--threads=1", app=APP, PATIENCE=FOR_EVER)
+    assert result(site, "plain", site.app.plain.enqueue(["job", "child"])) == ["job", "child"]
+
+
+def test_a_flow_stays_while_others_wait_for_the_limit_of_another_key(anywhere, site):  # noqa: F811
+    site.consumer("--queue", "per_key", app=APP, PATIENCE=FOR_EVER)
+    start_sleeping(site, "per_key")
+    site.app.per_key.enqueue_many([("bob", "work"), ("bob", "end")])
+    site.until(lambda: "work" in site.ns("replay"))
+    assert_stays(site, "per_key", 2)
+    site.open_gate()
+
+
+def test_only_as_many_flows_leave_as_others_need(site):
+    site.consumer("--queue", "two_at_once", app=APP, PATIENCE=FOR_EVER)
+    start_sleeping(site, "two_at_once")
+    start_sleeping(site, "two_at_once")
+    assert_stays(site, "two_at_once", 2)
+    start_sleeping(site, "two_at_once")
+    assert len(list_flows("two_at_once", "sleeping")) >= 1
+    assert_stays(site, "two_at_once", 2)
+
+
+def test_a_flow_does_not_linger_in_a_worker_without_executors(site):
+    site.consumer("--in-process", app=APP, PATIENCE=FOR_EVER)
+    start_sleeping(site, "one_slot")
+    site.until(lambda: list_flows("one_slot", "sleeping"))
 
 
 @both_kinds

@@ -12,6 +12,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.interface.publishing import ValueRefused
+from postroom.brokers.lines.blocking import find_blocking
 from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listener
 
@@ -168,6 +169,17 @@ class TableSession(HoldingSession):
         if keyed is not None:
             return int(keyed.last_round.is_owed)
         return int(await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue)))
+
+    async def find_blocking(self, queue: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Without lines, it returns one event at most, because counting the waiting ones is costly."""
+        if self._thread.troubled:
+            return []
+        if queue in self._thread.keyed:
+            return await self._loop.run_in_executor(None, find_blocking, self._broker.controls, queue, deliveries)
+        if queue not in self._prefetch or self._counts[queue] < self._prefetch[queue]:
+            return []
+        has_ready = await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue))
+        return list(deliveries[:1]) if has_ready else []
 
     async def shared(self, queue: str) -> bool:
         """One query answers all questions of the same iteration of the loop, because a busy worker asks about many

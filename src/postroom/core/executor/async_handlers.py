@@ -194,6 +194,7 @@ class HandlerTasks:
                 slot.interruption,
                 slot.is_excused,
                 slot.may_be_paused,
+                slot.offer,
             )
             try:
                 returned = await runner.call(attempt)

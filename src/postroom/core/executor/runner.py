@@ -141,6 +141,7 @@ class QueueRunner:
         events = (event_of(self.name, item),)
         attempt = Attempt(self.name, (item,), events, payload, self.clock, slot.restart, self.is_stopping)
         attempt.may_be_paused = slot.may_be_paused
+        attempt.offer_slot = slot.offer
         running.set(attempt)
         returned = self.handler(attempt)
         if h.awaits_result(item.headers):

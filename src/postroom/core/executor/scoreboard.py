@@ -4,7 +4,7 @@ import mmap
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 PLACES = 1 << 15
@@ -28,6 +28,9 @@ SHUTDOWN = -2.0
 CUT_OFF = 2
 """In ``Scoreboard.recalled``: the event must not start, and if it runs, it is given back unless it succeeds."""
 
+OFFER_LIFETIME = 1.0
+"""The seconds for which an offer to give up a slot counts."""
+
 SENT, RUNNING, FINISHED, STORING = 0, 1, 2, 3
 """An event's states: sent to the executor, and not started; being consumed; consumed; consumed, but its ``LastWrite``
 is not stored yet. If the executor dies then, the event runs again, and is no suspect."""
@@ -43,7 +46,10 @@ _MARGIN = 6  # the seconds from the executor's limit to the hard one, or negativ
 _THREAD = 7  # the system's id of the slot's thread
 _ACCOUNT = 8  # the account to which that thread's CPU time goes
 _JOINED_AT = 9  # the thread's CPU time when that began
-_FIELDS = 10
+_OFFERED_BY = 10  # the place of the latest event that has offered to give the slot up
+_OFFERED_AT = 11
+_WANTED_FROM = 12  # the place of the latest event whose offer the consumer has accepted
+_FIELDS = 13
 _FIELD_BYTES = 8
 
 # The settled seconds of each account follow the last slot. These fields come last, and are counted from the end.
@@ -215,6 +221,29 @@ class Scoreboard:
     def occupant(self, slot: int) -> tuple[int, float]:
         """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
         return self._integers[_FIELDS * slot + _PLACE], self._times[_FIELDS * slot + _STARTED_AT]
+
+    def offer(self, slot: int) -> bool:
+        """Offers the slot to other events, and returns whether the consumer has accepted an offer of its event."""
+        start = _FIELDS * slot
+        place = self._integers[start + _PLACE]
+        is_accepted = self._integers[start + _WANTED_FROM] == place
+        # The offer of an event that is leaving stays the latest, so that no second one leaves for the same reason.
+        self._times[start + _OFFERED_AT] = time.monotonic() + (OFFER_LIFETIME if is_accepted else 0.0)
+        self._integers[start + _OFFERED_BY] = place
+        return is_accepted
+
+    def offers(self) -> Iterator[tuple[int, int, float]]:
+        """Yields the slot, the event's place and the monotonic time of each recent offer."""
+        oldest = time.monotonic() - OFFER_LIFETIME
+        for slot in range(self.slots):
+            start = _FIELDS * slot
+            place = self._integers[start + _OFFERED_BY]
+            if place and place == self._integers[start + _PLACE] and self._times[start + _OFFERED_AT] > oldest:
+                yield slot, place, self._times[start + _OFFERED_AT]
+
+    def accept_offer(self, slot: int, place: int) -> None:
+        """Asks the event at this place to give up its slot when it next offers that."""
+        self._integers[_FIELDS * slot + _WANTED_FROM] = place
 
     def interrupt(self, slot: int, since: float, reason: float) -> None:
         """Requests the interruption of the event that started in this slot at the time ``since``. ``reason`` is the

@@ -129,6 +129,10 @@ class Slot:
         """Returns whether this event's queue or key may have been paused since its delivery."""
         return bool(self._scoreboard.may_be_paused[self.place])
 
+    def offer(self) -> bool:
+        """Offers this slot to other events, and returns whether one of them needs it."""
+        return self._scoreboard.offer(self._slot)
+
     @property
     def place(self) -> int:
         """The index of this slot's event in ``Scoreboard.states``, or 0 if the slot has no event."""

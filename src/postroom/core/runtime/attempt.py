@@ -53,7 +53,9 @@ class Attempt(Struct, eq=False):
     ``executor/slot.py``). ``is_stopping`` returns whether the process waits for this attempt so that it can exit.
     ``interruption`` returns the TimeLimitReached or EventCancelled for which an async handler's task was cancelled.
     ``was_loop_blocked`` returns whether another queue may have blocked that task's event loop. ``may_be_paused``
-    returns False as long as the consumer knows that neither the event's queue nor its key is paused.
+    returns False as long as the consumer knows that neither the event's queue nor its key is paused. A handler that
+    only waits, and could continue in another event, calls ``offer_slot`` many times a second. It ends once that
+    returns True, because another event needs its slot or its limit.
 
     An extension may set five fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
     longer count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its
@@ -71,6 +73,7 @@ class Attempt(Struct, eq=False):
     interruption: Callable[[], BaseException | None] = lambda: None
     was_loop_blocked: Callable[[], bool] = lambda: False
     may_be_paused: Callable[[], bool] = lambda: False
+    offer_slot: Callable[[], bool] = lambda: False
     checkpointed: bool = False
     result_deferred: bool = False
     max_attempts: int | None = None

@@ -5,7 +5,8 @@ steps. A flow *lingers* instead: it keeps its event and its lease, and polls. Th
 resumes from its checkpoints like any running flow. Whenever it stops lingering, it is suspended as usual.
 
 Its *patience* is a multiple of what a replay costs. So a short flow never lingers, and a wait that outlasts the
-patience is long beside the replay that follows it.
+patience is long beside the replay that follows it. Meanwhile the flow offers its slot, and leaves when its consumer
+finds that another event needs that slot or the flow's limit.
 """
 
 import time
@@ -29,10 +30,8 @@ ASYNC_FACTOR: Final = 4
 """An async flow has so many times the patience, because it replays each wait on another thread."""
 MIN_ROWS: Final = 40
 MAX_PATIENCE: Final = 1.0  # seconds
-MAX_STAY: Final = 10
-"""One delivery lingers for at most so many times its patience in all. Then other flows get their turn in its slot."""
 REMEMBERED_STEPS: Final = 32
-"""A flow does not linger for a step if two of so many latest ones were slow. They may have needed its slot."""
+"""A flow does not linger for a step if two of so many latest ones were slow."""
 POLL_SHARE: Final = 0.25
 """The flow looks again after this share of the time that it has waited, within the following bounds in seconds."""
 MIN_POLL_INTERVAL: Final = 0.002
@@ -47,7 +46,6 @@ class Lingering:
         self._journal = journal
         self._must_leave = must_leave
         self._patience_per_row = PATIENCE_PER_ROW * (ASYNC_FACTOR if is_async else 1)
-        self._stay = 0.0
         self._durations: deque[float] = deque(maxlen=REMEMBERED_STEPS)
 
     def note_duration(self, step: ResultRow, items: Sequence[ResultRow]) -> None:
@@ -79,10 +77,10 @@ class Lingering:
         journal = self._journal
         patience = self._patience
         # In a test, nothing else runs meanwhile, and the clock jumps.
-        if self._stay >= patience * MAX_STAY or not journal.store.broker.other_processes:
+        if not journal.store.broker.other_processes:
             return False
         began = time.monotonic()
-        while (waited := time.monotonic() - began) < patience:
+        while (waited := time.monotonic() - began) < patience and not self._attempt.offer_slot():
             self._attempt.restart_time_limit()
             yield min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL)
             has_ended = is_over()
@@ -91,7 +89,6 @@ class Lingering:
             if (journal.record.cancellation and not journal.record.cancelled_at) or self._must_leave():
                 return False
             if has_ended:
-                self._stay += time.monotonic() - began
                 return True
         return False
 

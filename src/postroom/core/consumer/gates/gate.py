@@ -112,6 +112,13 @@ class Gate:
         """Returns whether these suspects may start in isolation, beside the events that executors hold."""
         return True
 
+    def find_blocking(
+        self, candidates: list[InFlightEvent], executor_events: Iterable[InFlightEvent]
+    ) -> list[InFlightEvent]:
+        """Returns those of the running ``candidates`` whose end would let a waiting event start: at most one for each
+        such event, the earliest in the list."""
+        return candidates[: len(self._queue.waiting)]
+
     def started_alone(self, suspect: InFlightEvent) -> None:
         """Counts the start of a suspect, which has not passed ``take``."""
 

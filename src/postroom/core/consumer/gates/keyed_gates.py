@@ -104,6 +104,13 @@ class KeyedGate(Gate):
         (suspect,) = suspects  # A queue with limits has no batches.
         return self._limits.has_room(suspect, executor_events)
 
+    def find_blocking(
+        self, candidates: list[InFlightEvent], executor_events: Iterable[InFlightEvent]
+    ) -> list[InFlightEvent]:
+        if self._limits is None:
+            return super().find_blocking(candidates, executor_events)
+        return self._limits.find_blocking(candidates, self._queue.waiting, executor_events)
+
     def started_alone(self, suspect: InFlightEvent) -> None:
         if self._limits is not None:
             self._limits.count_start(suspect)

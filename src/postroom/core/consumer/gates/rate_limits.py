@@ -170,6 +170,23 @@ class RateLimits:
             return False
         return self._is_below_limits(suspect, self._count_by_line(running))
 
+    def find_blocking(
+        self, candidates: list[InFlightEvent], waiting: Iterable[InFlightEvent], running: Iterable[InFlightEvent]
+    ) -> list[InFlightEvent]:
+        """Returns a running candidate for each waiting event that its rates allow to start. The candidate counts in
+        all lines of that event which are full. If none is, the event waits for a slot, so any candidate will do."""
+        now = time.monotonic()
+        running_counts = self._count_by_line(running)
+        unchosen = {event: {line for line, _ in self._lines(event)} for event in candidates}
+        for event in waiting:
+            if self._next_start(event) > now:
+                continue
+            full_lines = {line for line, limits in self._lines(event) if running_counts[line] >= limits.at_once > 0}
+            chosen = next((candidate for candidate, lines in unchosen.items() if full_lines <= lines), None)
+            if chosen is not None:
+                del unchosen[chosen]
+        return [event for event in candidates if event not in unchosen]
+
     def due_in(self, waiting: Iterable[InFlightEvent]) -> float | None:
         """Returns the seconds until the rate lets one of the events start, or None if it blocked none when
         ``start_next`` last looked. An event that has become due since then counts, or nothing would start it."""

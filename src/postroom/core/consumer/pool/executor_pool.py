@@ -53,6 +53,7 @@ from .members import PoolMembers
 from .quarantine import Quarantine
 from .rebalancer import Rebalancer
 from .separation import QueueSeparator
+from .slot_offers import SlotOffers
 from .time_limits import TimeLimits
 
 log = logging.getLogger("postroom")
@@ -120,6 +121,7 @@ class ExecutorPool:
             log=log,
         )
         self._separation = QueueSeparator(self, self._members, queues)
+        self._slot_offers = SlotOffers(executors, active, subscriptions, settlement)
         self._dispatcher = self._create_dispatcher([])
         self._timers = Timers()
 
@@ -438,6 +440,7 @@ class ExecutorPool:
             Rebalancer(
                 self.size, self._dispatcher, self._members.executors, self._active_queues, self._subscriptions
             ).run()
+            self._slot_offers.check(self.size, self._dispatcher, self._members.executors)
         self._members.end_replaced()
         for executor in self._all_executors():
             if not executor.ready or not executor.workload.events:

@@ -61,6 +61,21 @@ class BusySlot(Struct, frozen=True):
         return now - self.event.cancelled.at
 
 
+class SlotOffer(Struct, frozen=True):
+    """A running event's offer to give up its slot, which it has last repeated at the monotonic time ``made_at``."""
+
+    workload: Workload
+    slot: int
+    place: int
+    event: InFlightEvent
+    made_at: float
+
+    def accept(self) -> None:
+        """Asks the event to leave, unless it has ended meanwhile."""
+        if self.workload.events.get(self.place) is self.event:
+            self.workload.scoreboard.accept_offer(self.slot, self.place)
+
+
 class Workload:
     """Tracks which events an executor holds, which of them run, and how many more it may get.
 
@@ -269,6 +284,15 @@ class Workload:
                 margin = self.scoreboard.margin(slot, since, margin)
                 busy_slots.append(BusySlot(queue, slot, event, since, now - since, limit, margin))
         return busy_slots
+
+    def slot_offers(self) -> list[SlotOffer]:
+        if not self.events:
+            return []
+        return [
+            SlotOffer(self, slot, place, self.events[place], made_at)
+            for slot, place, made_at in self.scoreboard.offers()
+            if place in self.events
+        ]
 
     @property
     def loop_lag(self) -> float:

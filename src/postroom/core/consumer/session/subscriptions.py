@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 
 from postroom.base.text.shell import shell_command
-from postroom.brokers.session import Session
+from postroom.brokers.session import Delivery, Session
 from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executors import Executors
@@ -98,6 +98,11 @@ class Subscriptions:
         self._session.set_slots(queue.name, slots, is_estimate=is_estimate)
         if queue.waiting and gate.may_have_surplus(target, current_prefetch):
             self.share(queue)
+
+    async def find_blocking(self, queue: QueueState, deliveries: list[Delivery]) -> list[Delivery]:
+        """Returns those of these running events whose end would let one start that waits in the broker. Raises
+        BrokerError."""
+        return await self._session.find_blocking(queue.name, deliveries)
 
     # Leaving events to other consumers
 

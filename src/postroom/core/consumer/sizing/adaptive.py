@@ -129,6 +129,14 @@ class AdaptiveSize(PoolSize):
             and not self._runs_urgent_job(queue)
         )
 
+    def makes_room(self, queue: QueueState, slots: int, other: QueueState) -> bool:
+        account = self._profiles.activate(queue.name).account
+        slots = min(slots, account.held_slots)
+        account.hold(-slots)
+        has_room = self.has_room_for(other)
+        account.hold(slots)
+        return has_room
+
     def _runs_urgent_job(self, queue: QueueState) -> bool:
         for executor in self._loads:
             for event in executor.workload.events.values():

@@ -107,6 +107,10 @@ class PoolSize:
         times a second."""
         return self.count_free_slots(queue) > 0
 
+    def makes_room(self, queue: QueueState, slots: int, other: QueueState) -> bool:
+        """Returns whether another queue, which has no room, would get some if this one gave up so many slots."""
+        return self.competes(queue)
+
     def recent_time(self, queue: QueueState) -> float:
         """Returns the queue's recent run time, if that decides its turn. The dispatcher's own account of time is
         fair only among queues that compete for the same thing."""
