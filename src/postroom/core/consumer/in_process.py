@@ -65,6 +65,7 @@ def run(
     declarations = wait(without_foreign_queues(broker, declarations, declared.project))
     log.keep_history(broker, declared, declarations)
     consumer = InlineConsumer(broker, loop, wait, log)
+    consumer.accept_slot_offers()
     streams = sys.stdout, sys.stderr
     serving_context = around_serving([queue.name for queue in declarations])
     sys.stdout, sys.stderr = streams  # An extension may redirect them, but a debugger needs them.

@@ -83,7 +83,6 @@ class InlineConsumer:
         self._lifespans = Lifespans()
         self._scoreboard = Scoreboard(new_scoreboard_file(), 1)
         self._scoreboard.may_be_paused[1] = True  # This consumer may not hear of a pause while a handler runs.
-        self._scoreboard.accept_offer(slot=0, place=1)  # Nor may it hear of an event that needs its only slot.
         self._slot = Slot(self._scoreboard)
         self._messages: list[Done | Failed | Logged | UsedDatabase] = []  # what an executor would send
         self._errors: dict[int, BaseException] = {}  # what handlers have raised, by the place of the event
@@ -96,6 +95,10 @@ class InlineConsumer:
     async def open(self, declarations: list[QueueDeclaration]) -> None:
         await self._session.open()
         self.serve(declarations)
+
+    def accept_slot_offers(self) -> None:
+        """Has each handler leave that offers its slot, since nothing here can tell whether an event needs it."""
+        self._scoreboard.accept_offer(slot=0, place=1)
 
     def run(self) -> None:
         """Runs handlers and hooks on this thread until ``stop``. Then disconnects, and stops the handlers and
