@@ -35,6 +35,11 @@ class ServiceResponse(Struct):
         return error.get("details", []) if isinstance(error, dict) else []
 
     @property
+    def invalid_fields(self) -> list[str]:
+        """The fields of the request that an error of Google names, such as "message.token"."""
+        return [violation.get("field", "") for part in self.details for violation in part.get("fieldViolations", ())]
+
+    @property
     def reasons(self) -> list[str]:
         """The codes by which Apple and Google name an error, such as "BadDeviceToken" and "UNREGISTERED"."""
         parts = (self.json, *self.details)

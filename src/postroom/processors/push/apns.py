@@ -9,7 +9,7 @@ from django.conf import settings
 
 from postroom import Bury
 
-from .answers import Gone, Mismatch, Refused, Scope
+from .answers import Gone, Later, Mismatch, Refused, Scope
 from .client import PushClient
 from .models import Device, Kind
 from .queues import DevicePush
@@ -21,6 +21,7 @@ ERRORS_BY_REASON: dict[str, type[Exception]] = {
     "BadDeviceToken": Gone,
     "DeviceTokenNotForTopic": Mismatch,
     "Forbidden": Mismatch,  # It may concern a single device, unlike the other reasons with the status 403.
+    "IdleTimeout": Later,
     "BadTopic": Refused,
     "MissingTopic": Refused,
     "TopicDisallowed": Refused,
@@ -78,6 +79,8 @@ class APNs:
         if error is Refused:
             advice = "check PUSH_APNS_KEY, PUSH_APNS_KEY_ID, PUSH_APNS_TEAM_ID, PUSH_APNS_TOPIC and the clock"
             raise Refused(f"{advice}: APNs answered {answer}", Scope.SERVICE)
+        if error is Later:
+            raise Later(f"APNs answered {answer}")
         raise Bury(f"APNs answered {answer}")
 
     def _current_token(self) -> str:

@@ -12,7 +12,7 @@ from django.conf import settings
 from postroom import Bury
 
 from . import apns
-from .answers import Gone, Mismatch, Refused, Scope, ServiceError, ServiceResponse
+from .answers import Gone, Later, Mismatch, Refused, Scope, ServiceError, ServiceResponse
 from .client import PushClient
 from .models import Device
 from .queues import DevicePush
@@ -109,8 +109,11 @@ def _error_of(answer: ServiceResponse, started: float) -> Exception:
         advice = "check the APNs key and the bundle id in the Firebase console"
         return Refused(f"{advice}: FCM answered {answer}", Scope.DEVICE)  # Android devices are not affected.
     is_malformed_token = "INVALID_ARGUMENT" in answer.reasons and "registration token" in str(answer)
+    is_malformed_token |= not {"message.token", "message.fid"}.isdisjoint(answer.invalid_fields)
     if apple_error is Gone or "UNREGISTERED" in answer.reasons or is_malformed_token:
         return Gone(started, str(answer))
+    if apple_error is Later:
+        return Later(f"FCM answered {answer}")
     if answer.status in (400, 413):
         return Bury(f"FCM answered {answer}")
     if "SENDER_ID_MISMATCH" in answer.reasons:

@@ -461,6 +461,28 @@ def test_devices_that_are_gone_are_deleted(ada: str, services: PushServices, pos
     assert not Device.objects.exists()
 
 
+def test_a_token_that_only_a_field_violation_names_is_deleted(services, postroom):
+    register_fcm("ada", ANDROID)
+    violations = [{"field": "message.token", "description": "Invalid registration token"}]
+    detail = {"@type": "type.googleapis.com/google.rpc.BadRequest", "fieldViolations": violations}
+    answer = firebase_error(400, "INVALID_ARGUMENT", "Request contains an invalid argument.", detail)
+    services.fault = lambda request: answer if request.host == FCM else None
+    push("ada", Notification("Hello"))
+    assert postroom.drain().done == 1
+    assert not Device.objects.exists()
+
+
+def test_a_notification_is_sent_again_after_an_idle_timeout(ada, services, postroom):
+    timeouts = {
+        IPHONE: Reply(400, {"reason": "IdleTimeout"}),
+        ANDROID: apple_error_through_firebase(400, "IdleTimeout"),
+    }
+    services.fault = lambda request: None if request.host == GOOGLE_LOGIN else timeouts.pop(request.address, None)
+    push(ada, Notification("Hello"))
+    assert postroom.drain(raises=False).buried == 0
+    assert {IPHONE, ANDROID} <= {delivery.address for delivery in services.received}
+
+
 @pytest.mark.parametrize(
     ("status", "reason"), [(400, "BadDeviceToken"), (410, "Unregistered"), (410, "ExpiredToken")]
 )
