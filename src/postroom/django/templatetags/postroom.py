@@ -26,8 +26,7 @@ def live_events(context: dict[str, Any], **scope: object) -> SafeString:
     options = page_options(request, {name: str(value) for name, value in scope.items()})
     if options is None:
         return SafeString("")
-    script = format_html('<script type="module" src="{}"></script>', scripts.address("live.js"))
-    return SafeString(json_script(options, "postroom-live") + script)
+    return SafeString(json_script(options, "postroom-live") + _script(context, "live.js"))
 
 
 @register.simple_tag(takes_context=True)
@@ -40,10 +39,10 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     route = find_route(queue)
     event_id = whole_id(event_id, current_tenant(), route.job)
     return format_html(
-        '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',
+        '<postroom-progress data-url="{}">{}</postroom-progress>{}',
         address(route.name, event_id, user_of(request)),
         render_ready(route.name, event_id),
-        scripts.address("progress.js"),
+        _script(context, "progress.js"),
     )
 
 
@@ -52,6 +51,13 @@ def job_progress(context: dict[str, Any], job: Queue[Any] | str, job_id: str) ->
     """Renders a job's progress like ``event_progress``."""
     _require_request(context, "job_progress")
     return event_progress(context, job, job_id)
+
+
+def _script(context: dict[str, Any], name: str) -> SafeString:
+    """Returns the tag for one of Postroom's scripts, with the nonce of Django's context processor ``csp``."""
+    nonce = context.get("csp_nonce")
+    attribute = "" if nonce is None else format_html(' nonce="{}"', nonce)
+    return format_html('<script type="module" src="{}"{}></script>', scripts.address(name), attribute)
 
 
 def _require_request(context: dict[str, Any], tag: str) -> Any:

@@ -65,6 +65,14 @@ def address(client: Client, event: str, queue: str = "exports") -> str:
     return match[1]
 
 
+def test_the_script_has_the_nonce_of_the_content_security_policy(db: None, postroom: Any, client: Client) -> None:
+    client.force_login(User.objects.create_user("ada"))
+    request = client.get("/").wsgi_request
+    template = Template("{% load postroom %}{% event_progress queue id %}")
+    context = RequestContext(request, {"queue": exports, "id": "7", "csp_nonce": "abc"})
+    assert re.search(r'<script [^>]*progress.js[^>]* nonce="abc">', template.render(context))
+
+
 def test_progress_is_shown_only_to_the_user_of_the_page(db: None, postroom: Any) -> None:
     ada, bob = Client(), Client()
     ada.force_login(User.objects.create_user("ada"))
