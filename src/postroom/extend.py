@@ -13,6 +13,7 @@ To attach to the core
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``settings_without_broker`` is for code that must work without one, and ``setting`` reads just one.
+    ``UnconfirmedRetry`` ends an attempt that may have had its effect, and ``count_unconfirmed`` counts those.
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
     history, and whose ``LastWrite`` is stored after it. ``await_on_loop`` lets a synchronous handler await something.
     ``current_tenant`` returns the caller's tenant, in async code within ``in_callers_context`` or a function
@@ -72,8 +73,10 @@ name is imported on first use, so a process loads only what it needs.
 # mypy: implicit-reexport
 # ruff: noqa: F401
 
+lazy from postroom.base.signals import UnconfirmedRetry
 lazy from postroom.base.system.threads import ServiceThread, gate
 lazy from postroom.base.text.advice import DeclaredBy, OptionPlace
+lazy from postroom.base.wire.headers import count_unconfirmed
 lazy from postroom.base.wire.steps import StepReport
 lazy from postroom.brokers.base import Broker
 lazy from postroom.brokers.connect import check_broker_url

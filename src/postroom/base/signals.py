@@ -80,6 +80,10 @@ class Outage(Retry):
         self.lasted = lasted
 
 
+class UnconfirmedRetry(Retry):
+    """A ``Retry`` after an attempt that may have had its effect. The header ``UNCONFIRMED`` counts these."""
+
+
 class Paused(Retry):
     """Postpones a flow's step that a pause keeps from starting."""
 

@@ -126,6 +126,7 @@ class FailedAttempt(Struct):
         outage_seconds: For how long the service has been out, if the handler raised ``Outage``.
         retry_for: Overrides the queue's option, like ``max_attempts``.
         is_refused: Whether it is buried without a call of its handler, because its context is gone.
+        is_unconfirmed: Whether the handler raised ``UnconfirmedRetry``.
     """
 
     kind: FailureKind
@@ -140,6 +141,7 @@ class FailedAttempt(Struct):
     outage_seconds: float | None = None
     retry_for: float | None = None
     is_refused: bool = False
+    is_unconfirmed: bool = False
 
     @property
     def rule(self) -> RetryRule:
@@ -203,6 +205,8 @@ def after_failure(message: Message, failure: FailedAttempt, options: RetryOption
         h.rescheduled(headers, attempts=attempts, first_failed=first_failed, last_error=failure.error)
     )
     headers[h.TRACEBACK] = h.without_middle(failure.traceback, MAX_TRACEBACK_LENGTH)
+    if failure.is_unconfirmed:
+        headers[h.UNCONFIRMED] = h.number(headers, h.UNCONFIRMED) + 1
     plan = options.plan.with_rule(failure.rule)
     if plan.is_last_attempt(message.headers):
         if attempts > 1:

@@ -65,6 +65,8 @@ ATTEMPTS: Final = "postroom-attempts"
 """The number of failed attempts that count towards ``max_attempts``."""
 RETRIES: Final = "postroom-retries"
 """How often the handler has raised a ``Retry`` that does not count as an attempt."""
+UNCONFIRMED: Final = "postroom-unconfirmed"
+"""How many of the ``ATTEMPTS`` may have had their effect."""
 CRASHES: Final = "postroom-crashes"
 """The number of attempts that have ended their executor."""
 TIMEOUT_KILLS: Final = "postroom-timeout-kills"
@@ -152,6 +154,7 @@ _REQUEST_HEADERS: Final = (REPLY_TO, CORRELATION, DEADLINE, LIFETIME)
 _FAILURE_HEADERS: Final = (
     ATTEMPTS,
     RETRIES,
+    UNCONFIRMED,
     CRASHES,
     TIMEOUT_KILLS,
     FIRST_FAILED,
@@ -365,6 +368,11 @@ def without_past(headers: Mapping[str, Header]) -> Headers:
 def for_requeue(headers: Mapping[str, Header]) -> Headers:
     """Returns the headers for a requeued dead letter: the history of its failures and its burial is removed."""
     return rescheduled({name: value for name, value in without_past(headers).items() if name not in _BURIAL_HEADERS})
+
+
+def count_unconfirmed(headers: Headers) -> int:
+    """Returns how many attempts have ended with ``UnconfirmedRetry``."""
+    return number(headers, UNCONFIRMED)
 
 
 def needs_worker(headers: Headers) -> bool:

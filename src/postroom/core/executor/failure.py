@@ -20,6 +20,7 @@ from postroom.base.signals import (
     Republished,
     Retry,
     TooLate,
+    UnconfirmedRetry,
 )
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.core.runtime.extension import ContextGone
@@ -105,6 +106,7 @@ def failure(
         if isinstance(cause, Outage):
             failed.outage_seconds = float(cause.lasted)
         failed.is_refused = isinstance(cause, ContextGone)
+        failed.is_unconfirmed = isinstance(cause, UnconfirmedRetry)
         failed.is_paused = isinstance(cause, Paused)
         return failed
     except BaseException as broken:  # noqa: BLE001 - Reading the exception may raise anything.

@@ -47,7 +47,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 35
+PROTOCOL = 36
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""

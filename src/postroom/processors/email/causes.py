@@ -162,7 +162,8 @@ RULES: Final = (
     Rule(REFUSED, Source.SENDING_ERROR, "anymail.AnymailSerializationError botocore.ParamValidationError"),
     Rule(REFUSED, Source.SENDING_ERROR, "email.MessageError smtplib.SMTPNotSupportedError"),  # It needs SMTPUTF8.
     Rule(REFUSED, Source.SENDING_ERROR, "builtins.ValueError", r"^(invalid address|header values)"),  # Django
-    # The reply is missing.
+    # The reply is missing. HTTP clients also report a TLS handshake that stalls as a timeout in reading.
+    Rule(CONNECTION, Source.ERROR, "postroom.FailedHandshake"),
     Rule(Cause.UNCONFIRMED, Source.SENDING_ERROR, "postroom.NoReply requests.ReadTimeout botocore.ReadTimeoutError"),
     # The network. All exceptions of smtplib and requests are an OSError, whether they are about the network or not.
     Rule(

@@ -4,8 +4,10 @@ Anymail, requests and botocore are optional, so their exceptions are recognised 
 
 import re
 import smtplib
+import ssl
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from traceback import walk_tb
 from typing import Any, Final
 
 from django.core.mail import EmailMessage
@@ -219,6 +221,7 @@ def _describe_exception(error: BaseException, source: Source) -> Failure:
         # Their messages can have the URL, a header with the key, or the mail itself.
         network_error = _find_network_error(error)
         names += _class_names(network_error) if network_error else ()
+        names += ("postroom.FailedHandshake",) if network_error and _is_from_handshake(network_error) else ()
         text = str(network_error or "")
     elif "anymail.AnymailError" in names:
         text = " ".join(str(argument) for argument in error.args)
@@ -239,6 +242,10 @@ def _find_network_error(error: BaseException) -> OSError | None:
         seen_errors.append(current)
         current = current.__cause__ or current.__context__
     return None
+
+
+def _is_from_handshake(error: OSError) -> bool:
+    return any(frame.f_code is ssl.SSLSocket.do_handshake.__code__ for frame, _ in walk_tb(error.__traceback__))
 
 
 def _class_names(error: BaseException) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from django.dispatch import Signal
 
 from postroom import Bury, Drop, Retry, Worker, assign_queue, current_event
 from postroom.django.toolkit import Outage, on_primary
-from postroom.extend import StepReport, current_attempt
+from postroom.extend import StepReport, UnconfirmedRetry, count_unconfirmed, current_attempt
 from postroom.processors.breaker import Paused
 
 from .backend import has_several_mailers, publish
@@ -40,7 +40,7 @@ MAX_BACKOFF: Final = 3600.0
 SHORT_WAIT: Final = 60.0
 """If its queue cannot be held, a mail backs off once it has waited for so many seconds."""
 UNCONFIRMED_DELAYS: Final = (60.0, 600.0)
-"""The seconds before the second and the third attempt of a mail that may have been delivered. It gets no fourth."""
+"""The seconds before the second and the third send of a mail that may have been delivered. It gets no fourth."""
 TIME_LIMIT: Final = MAX_TURN_WAIT + CONFIRMATION_TIMEOUT + 300
 """Seconds for one attempt. Five minutes of them are for connecting and for transmitting the mail."""
 
@@ -123,9 +123,11 @@ def _send(mail: Mail) -> Receipt:
         raise Retry(str(error), after=delay, max_attempts=emails.max_attempts) from error
     except Unconfirmed as error:
         reason = f"the mail server did not confirm it, but may have delivered it: {error}"
-        if event.attempt > len(UNCONFIRMED_DELAYS):
+        earlier_sends = count_unconfirmed(current_attempt().messages[0].headers)
+        if earlier_sends >= len(UNCONFIRMED_DELAYS):
             raise Bury(reason) from error
-        raise Retry(reason, after=UNCONFIRMED_DELAYS[event.attempt - 1], max_attempts=emails.max_attempts) from error
+        delay = UNCONFIRMED_DELAYS[earlier_sends]
+        raise UnconfirmedRetry(reason, after=delay, max_attempts=emails.max_attempts) from error
     except Paused as pause:
         if waited >= MAX_WAIT or event.attempt >= emails.max_attempts:
             raise Bury(f"it has waited too long for its mailer: {pause}") from pause.__cause__

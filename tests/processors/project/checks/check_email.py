@@ -599,6 +599,14 @@ def test_an_unconfirmed_mail_is_sent_three_times_and_never_at_once(
     assert "may have delivered it" in dict(told)["bob@example.com"]
 
 
+def test_deferrals_do_not_count_as_unconfirmed_sends(server, postroom):
+    deferrals = ["451 4.2.0 greylisted"] * 3
+    server.fault = lambda stage, mail: deferrals.pop() if stage == "RCPT" and deferrals else CUT * (stage == "sent")
+    mail.send_mail("Your invoice", "", None, ["bob@example.com"])
+    assert postroom.drain(raises=False).buried == 1
+    assert len(server.received) == 3
+
+
 def test_a_server_that_confirms_no_mail_pauses_the_mailer(server, postroom, caplog):
     server.fault = lambda stage, mail: CUT if stage == "sent" and len(server.received) <= 3 else ""
     send_in_a_loop(3)

@@ -182,7 +182,8 @@ def test_an_api_that_does_not_answer_may_have_sent_the_mail_only_after_a_timeout
         refused = failure_of(anymail("postmark", api_url=url))
         silent.listen()
         timed_out = failure_of(anymail("postmark", api_url=url, timeout=0.02))
-    assert (refused.cause, timed_out.cause) == (CONNECTION, Cause.UNCONFIRMED)
+        stalled = failure_of(anymail("postmark", api_url=url.replace("http:", "https:"), timeout=0.2))
+    assert (refused.cause, timed_out.cause, stalled.cause) == (CONNECTION, Cause.UNCONFIRMED, CONNECTION)
     assert refused.reason.endswith("Connection refused")
     assert KEY not in refused.reason + timed_out.reason
 
