@@ -29,7 +29,8 @@ SUBMISSIONS = "submissions" + RECENT_SUFFIX
 """The stream by which web processes recognize a form that is sent twice."""
 
 OWNERS = "owners" + STREAM_SUFFIX
-"""The stream that says which project each queue belongs to."""
+"""The stream that says which project each queue belongs to. Its entries must never expire. RabbitMQ gives it the
+usual retention, but never deletes a stream's last segment, and this stream is far too small to fill one."""
 
 
 class Entry(Struct, frozen=True):
@@ -76,7 +77,7 @@ def is_stream(name: str) -> bool:
 
 
 def stream_retention(stream: str) -> float:
-    """Returns the seconds for which a stream in a table keeps its entries. RabbitMQ keeps a small stream whole."""
+    """Returns the seconds for which a stream in a table keeps its entries."""
     return math.inf if stream == OWNERS else STREAM_RETENTION
 
 

@@ -44,7 +44,8 @@ MAX_NAME_SIZE: Final = 150  # bytes; a routing key has 255, and a delayed event'
 SHARDS: Final = 16
 """The number of shards of a queue with keys. It is part of their names, so another number would mean other queues."""
 
-# The arguments of a stream. RabbitMQ deletes only whole segments, so the segments are small.
+# The arguments of a stream. RabbitMQ deletes only whole segments, so the segments are small. It never deletes the
+# last one, on which the stream of the queues' owners relies to outlast the retention.
 STREAM: Final[dict[str, Any]] = {
     "x-queue-type": "stream",
     "x-max-age": f"{STREAM_RETENTION / 86400:.0f}D",
