@@ -129,6 +129,9 @@ STATES: Final = {
     CheckState.SCHEDULE_BROKEN: StateRow(
         "The schedule is broken.", SCHEDULES, checks="queues worker", sources=("metrics", "schedules")
     ),
+    CheckState.SCHEDULE_WITHOUT_ZONE: StateRow(
+        "The schedule names no time zone.", SCHEDULES, checks="queues", sources=("schedules",)
+    ),
     CheckState.FLOWS_WAITING: StateRow(
         "Flows are waiting far longer than usual.", FLOWS, checks="queues", sources=("flows",), confirmations=2
     ),

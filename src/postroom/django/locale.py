@@ -1,7 +1,8 @@
-"""Runs a job with the language and the time zone that were active at its enqueue."""
+"""Runs a job with the language and the time zone that were active at its enqueue, and knows the project's zone."""
 
 import inspect
-from collections.abc import Iterator
+import logging
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from typing import Any
@@ -12,7 +13,8 @@ from django.utils import timezone, translation
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reserved_names import SCHEDULES
-from postroom.extend import Attempt, Extension, Handler, current
+from postroom.extend import Attempt, Extension, Handler, assignments, current
+lazy from postroom.base.schedules.schedule_doubts import find_missing_zone
 
 
 class Locale(Extension):
@@ -29,6 +31,15 @@ class Locale(Extension):
 
     def uses_local_times(self) -> bool:
         return not settings.USE_TZ
+
+    def time_zone(self) -> str:
+        return settings.TIME_ZONE or ""
+
+    def before_serving(self, queues: Sequence[str]) -> None:
+        for queue, assignment in assignments().items():
+            schedule = assignment.schedule if queue in queues else None
+            if schedule is not None and (doubt := find_missing_zone(schedule, current().extensions.time_zone())):
+                logging.getLogger("postroom").error("%s: %s", queue, doubt)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         # A batch, like a sweep of the schedules, works for many callers at once.

@@ -88,6 +88,7 @@ class CheckState(enum.StrEnum):
     UNUSED_LIMITS = "unused-limits"
     SCHEDULE_LATE = "schedule-late"
     SCHEDULE_BROKEN = "schedule-broken"
+    SCHEDULE_WITHOUT_ZONE = "schedule-without-zone"
     FLOWS_WAITING = "flows-waiting"
     MEMORY_GROWS = "memory-grows"
     CUT_OFF = "cut-off"

@@ -1,7 +1,8 @@
 """Finds valid schedules that probably do not mean what their author intended."""
 
 import re
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from itertools import takewhile
 from typing import Final
 
 from msgspec import Struct
@@ -39,6 +40,30 @@ def find_doubt(schedule: ScheduleTimes) -> Doubt | None:
     if "?" in fields:
         return _check_quartz_weekday(schedule, fields)
     return _check_leading_second(schedule, fields)
+
+
+def find_missing_zone(schedule: ScheduleTimes, project_zone: str) -> Doubt | None:
+    """Returns a doubt if a schedule names no time zone, and would have other times in the project's zone."""
+    if not schedule.has_default_zone or not _depends_on_zone(schedule.cron, project_zone):
+        return None
+    return Doubt(
+        f'cron("{schedule.cron}") names no time zone, so it runs in UTC, although TIME_ZONE is "{project_zone}"',
+        f'Give it timezone="{project_zone}", or timezone="UTC" to keep its times',
+    )
+
+
+def _depends_on_zone(expression: str, name: str) -> bool:
+    now, timezone = datetime.now(UTC), zone(name)
+    moments = (now + timedelta(weeks=week) for week in range(53))
+    offsets = {offset for moment in moments if (offset := moment.astimezone(timezone).utcoffset())}
+    if not offsets:
+        return False
+    minute, hour, *date_fields = expression.split()[-5:]
+    if any(field not in ("*", "?") for field in date_fields):
+        return True
+    daily = ScheduleTimes(cron=f"{minute} {hour} * * *")
+    times = list(takewhile(lambda time: time <= now + timedelta(days=1), daily.times_after(now)))
+    return any({(time + offset).time() for time in times} != {time.time() for time in times} for offset in offsets)
 
 
 def _check_weekly_interval(schedule: ScheduleTimes) -> Doubt | None:

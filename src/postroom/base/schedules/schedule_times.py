@@ -101,7 +101,7 @@ class ScheduleTimes(Struct, frozen=True):
         window = timedelta(minutes=1)
         while True:  # in growing windows back from now, to avoid listing every time of a long outage
             start = max(since, now - window)
-            times = list(takewhile(lambda time: time <= now, self._times(start)))
+            times = list(takewhile(lambda time: time <= now, self.times_after(start)))
             if len(times) >= needed_count or start == since:
                 break
             window *= 4
@@ -122,7 +122,7 @@ class ScheduleTimes(Struct, frozen=True):
 
     def upcoming(self, moment: datetime, count: int) -> list[datetime]:
         """Returns the first ``count`` times after ``moment``."""
-        return list(islice(self._times(moment), count))
+        return list(islice(self.times_after(moment), count))
 
     def has_gap_below(self, seconds: float, now: datetime) -> bool:
         """Returns whether two of the next times are less than ``seconds`` apart. A change of the clocks does not
@@ -137,11 +137,11 @@ class ScheduleTimes(Struct, frozen=True):
         return structs.replace(self, timezone="UTC")._has_gap_before(horizon, seconds, now)
 
     def _has_gap_before(self, horizon: datetime, seconds: float, now: datetime) -> bool:
-        times = islice(self._times(now), MAX_COMPARED_TIMES)
+        times = islice(self.times_after(now), MAX_COMPARED_TIMES)
         pairs = pairwise(takewhile(lambda time: time < horizon, times))
         return any((later - earlier).total_seconds() < seconds for earlier, later in pairs)
 
-    def _times(self, moment: datetime) -> Iterator[datetime]:
+    def times_after(self, moment: datetime) -> Iterator[datetime]:
         while True:
             moment = self.after(moment)
             yield moment
@@ -174,8 +174,8 @@ def cron(expression: str, timezone: str | tzinfo | None = None) -> ScheduleTimes
     Args:
         expression: Minute, hour, day of the month, month and weekday, as in ``"0 7 * * mon"``, or a nickname such as
             ``"@daily"``. Six fields begin with the second.
-        timezone: A name such as ``"Europe/Berlin"`` in any letter case, or a ``ZoneInfo``. The default is UTC, also
-            in Django.
+        timezone: A name such as ``"Europe/Berlin"`` in any letter case, or a ``ZoneInfo``. The default is UTC. In a
+            Django project with another ``TIME_ZONE``, a schedule whose times depend on the zone must name one.
     """
     if timezone is None:
         return ScheduleTimes(cron=expression, has_default_zone=True)

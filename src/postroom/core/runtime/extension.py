@@ -171,6 +171,10 @@ class Extension:
         """Returns whether a ``datetime`` without a time zone means the process's local time in this application."""
         return False
 
+    def time_zone(self) -> str:
+        """Returns the name of the project's time zone, or an empty string if this extension knows none."""
+        return ""
+
     def on_connect(self, settings: Settings, broker: Broker) -> None:
         """Inspects the broker before this process first uses it. Raise SettingsError to refuse it."""
 

@@ -149,6 +149,10 @@ class Extensions:
             return True
         return any(extension.uses_local_times() for extension in self.installed)
 
+    def time_zone(self) -> str:
+        """Returns the name of the project's time zone."""
+        return next(filter(None, (extension.time_zone() for extension in self.installed)), "UTC")
+
     def copy(self) -> Extensions:
         """Returns an independent collection with the same installed extensions."""
         extensions = Extensions(self._catalog, self.installed, self.integrations)

@@ -80,7 +80,8 @@ def _render_list(request: HttpRequest) -> HttpResponse:
 def _affects_schedules(problem: Problem, scheduled_queues: set[str]) -> bool:
     if problem.state in UNSERVED_STATES:
         return not scheduled_queues.isdisjoint(problem.queues or [problem.queue])
-    return problem.state in (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN, CheckState.NO_BROKER)
+    states = CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN, CheckState.SCHEDULE_WITHOUT_ZONE
+    return problem.state in (*states, CheckState.NO_BROKER)
 
 
 def _describe_obstacle(queue: str, snapshot: Snapshot) -> str:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from postroom.base.schedules.schedule_doubts import find_missing_zone
 from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_printed, parse_schedule
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
@@ -240,6 +241,8 @@ class Schedules:
         if isinstance(every, str):
             every = from_printed(every)
         times = parse_schedule(every, missed)
+        if doubt := find_missing_zone(times, current().extensions.time_zone()):
+            raise DeclarationError(f"{doubt.what}. {doubt.advice}")
         shortest = self._min_interval
         if shortest is not None and times.has_gap_below(shortest.seconds, datetime.now(UTC)):
             raise DeclarationError(f"the schedule {str(times)!r} is due too often: it may run at most {shortest}")

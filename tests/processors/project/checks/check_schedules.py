@@ -13,13 +13,14 @@ from django.db.models import F
 from django.test import Client
 from django.utils.formats import date_format
 
-from postroom import Queue, Tick, assign_queue, cron, current_event, job, queue_json_publish
+from postroom import Queue, Schedules, Tick, assign_queue, cron, current_event, job, queue_json_publish
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.django.checks import check_declarations
 from postroom.django.schedules.models import Schedule
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
 from postroom.operate.health.doctor import diagnose_extensions
+from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.problems import schedules
 
 reports = Queue("scheduled-reports", dict[str, int])
@@ -320,18 +321,44 @@ def test_a_doubtful_schedule_in_code_is_a_warning_of_the_checks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("zone", "given", "warns"),
-    [("Europe/Berlin", {}, True), ("Europe/Berlin", {"timezone": "UTC"}, False), ("UTC", {}, False)],
+    ("zone", "every", "is_error"),
+    [
+        ("Europe/Berlin", cron("0 7 * * *"), True),
+        ("Europe/Berlin", cron("@daily"), True),
+        ("Europe/Berlin", cron("* * * * mon"), True),
+        ("Europe/London", cron("0 7 * * *"), True),
+        ("Asia/Kolkata", cron("0 * * * *"), True),
+        ("Europe/Berlin", cron("0 7 * * *", timezone="UTC"), False),
+        ("Europe/Berlin", cron("0 * * * *"), False),
+        ("Asia/Kolkata", cron("*/10 */5 * * * *"), False),
+        ("Africa/Johannesburg", cron("0 */2 * * *"), False),
+        ("UTC", cron("0 7 * * *"), False),
+    ],
+    ids=str,
 )
-def test_a_cron_without_a_zone_is_a_warning_outside_utc(settings: Any, zone: str, given: Any, warns: bool) -> None:
+def test_a_cron_that_depends_on_the_zone_must_name_one(settings: Any, zone: str, every: Any, is_error: bool) -> None:
     settings.TIME_ZONE = zone
     previous = runtime.swap(runtime.current().copy())
     try:
-        assign_queue("mornings", every=cron("0 7 * * *", **given))(lambda tick: None)
-        warning_texts = [message.msg for message in check_declarations() if message.id == "postroom.W017"]
+        assign_queue("mornings", every=every)(lambda tick: None)
+        errors = [message for message in check_declarations() if message.id == "postroom.E017"]
     finally:
         runtime.swap(previous)
-    assert ["'mornings' names no time zone" in message for message in warning_texts] == [True] * warns
+    assert [error.is_serious() and "names no time zone" in error.msg for error in errors] == [True] * is_error
+
+
+def test_a_cron_without_its_zone_is_a_problem_and_no_run_time_schedule(settings: Any, postroom: Any) -> None:
+    settings.TIME_ZONE = "Europe/Berlin"
+    previous = runtime.swap(runtime.current().copy())
+    try:
+        assign_queue("mornings", every=cron("0 7 * * *"))(lambda tick: None)
+        snapshot = schedules.ScheduleSnapshot(datetime.now(UTC), {}, [])
+        (problem,) = schedules.find_schedule_problems(snapshot, {"mornings": ListedQueue("mornings", None)})
+        with pytest.raises(DeclarationError, match='Give it timezone="Europe/Berlin"'):
+            Schedules().set("weekly", reports, {"customer": 7}, every=cron("0 7 * * mon"))
+    finally:
+        runtime.swap(previous)
+    assert (problem.state, problem.queue) == ("schedule-without-zone", "mornings")
 
 
 @pytest.mark.medium

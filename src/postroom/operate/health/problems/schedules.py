@@ -1,4 +1,4 @@
-"""Finds schedules that are late or broken."""
+"""Finds schedules that are late or broken, or lack a time zone."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -12,6 +12,8 @@ from postroom.base.policy.delays import SCHEDULE_LATE
 from postroom.base.policy.error_groups import signature
 from postroom.base.policy.failures import MANY_FAILURES, failures_since_success, sum_recent_attempts
 from postroom.base.problem import Problem, with_errors
+from postroom.base.schedules.schedule_doubts import find_missing_zone
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.text.printable import safe
 from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
@@ -58,6 +60,7 @@ def find_schedule_problems(snapshot: ScheduleSnapshot, states: Mapping[str, List
     for queue, assignment in registry.assignments().items():
         if assignment.schedule is not None and queue in states and queue not in paused_queues:
             declared_problems += _check_declared_schedule(states[queue], str(assignment.schedule), snapshot)
+            yield from _check_zone(queue, assignment.schedule)
     yield from declared_problems
     is_publisher_stalled = PUBLISHER_QUEUE in paused_queues or any(
         problem.queue == PUBLISHER_QUEUE for problem in declared_problems
@@ -82,6 +85,14 @@ def find_schedule_problems(snapshot: ScheduleSnapshot, states: Mapping[str, List
         elif plan.next is not None and not is_publisher_stalled and plan.queue not in paused_queues:
             delay = (snapshot.taken_at - plan.next).total_seconds()
             yield from _check_lateness(subject, plan.queue, safe(plan.schedule), delay, states.get(plan.queue))
+
+
+def _check_zone(queue: str, schedule: ScheduleTimes) -> Iterator[Problem]:
+    if doubt := find_missing_zone(schedule, current().extensions.time_zone()):
+        description = f"The schedule may run at the wrong hour. {doubt}"
+        yield Problem.of_queue(
+            queue, Level.WARNING, CheckState.SCHEDULE_WITHOUT_ZONE, description, "postroom schedule"
+        )
 
 
 def _check_declared_schedule(state: ListedQueue, schedule: str, snapshot: ScheduleSnapshot) -> Iterator[Problem]:
