@@ -251,6 +251,12 @@ def test_code_without_a_tenant_is_told_to_name_it(postroom, shop, has_begun):
     assert shop.approve.result(flow_id) == "acme:named"
 
 
+def test_the_refusal_does_not_recommend_set_tenant_for_django_tenants(shop):
+    enqueue(shop.approve, "acme", "begun")
+    with pytest.raises(PostroomError, match="its schema if you use django-tenants, and otherwise call set_tenant"):
+        shop.approve.status("order-7")
+
+
 def test_a_notification_whose_tenant_shows_too_late_is_a_dead_letter(postroom, shop):
     notify_flow(shop.approve, "order-7", "answer", "guessed")
     enqueue(shop.approve, "acme", "begun")

@@ -115,7 +115,7 @@ def refuse_tenants_ids(subject: str, event_id: str, found_ids: Iterable[str], te
     shown = ", ".join(map(repr, ids[:MAX_SHOWN])) + (" and others" if len(ids) > MAX_SHOWN else "")
     raise PostroomError(
         f"{subject} belongs to a tenant, and is stored as {shown}. To name the tenant, give that whole id. In "
-        "Python, you can also call set_tenant first, or select the schema of django-tenants"
+        "Python, you can also select its schema if you use django-tenants, and otherwise call set_tenant"
     )
 
 
