@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -20,6 +21,11 @@ class Payment:
     amount: Decimal
 
 
+@dataclass
+class Renewal:
+    at: datetime
+
+
 class Approval(pydantic.BaseModel):
     by: str
 
@@ -27,6 +33,7 @@ class Approval(pydantic.BaseModel):
 WRONG = {"amount": "much"}
 RIGHT = {"amount": "9.50"}
 PAYMENT = Payment(Decimal("9.50"))
+MORNING = datetime(2027, 3, 1, 9, tzinfo=ZoneInfo("Europe/Berlin"))
 
 
 class Shop:
@@ -62,6 +69,34 @@ def test_the_value_has_its_type_also_in_a_replay(postroom, value):
         shop.notify(value)
         postroom.drain()
         assert shop.values == [value] * count
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (datetime, MORNING),
+        (datetime | None, MORNING),
+        (list[datetime], [MORNING]),
+        (Renewal, Renewal(MORNING)),
+        (list[Renewal | None], [Renewal(MORNING), None]),
+        (tuple[str, Renewal], ("monthly", Renewal(MORNING))),
+        (dict[str, list[Renewal]], {"monthly": [Renewal(MORNING)], "yearly": []}),
+    ],
+    ids=str,
+)
+def test_a_datetime_keeps_its_zone(postroom, annotation, value):
+    shop = Shop(annotation)
+    for count in (1, 2):
+        shop.notify(value)
+        postroom.drain()
+        assert repr(shop.values) == repr([value] * count)  # A fixed offset would be equal too.
+
+
+def test_the_type_converts_a_standard_value(postroom):
+    shop = Shop(str)
+    shop.notify(MORNING, Decimal("9.50"))
+    postroom.drain()
+    assert shop.values == ["2027-03-01T09:00:00+01:00", "9.50"]
 
 
 def test_an_async_flow_gets_the_type(postroom):

@@ -5,7 +5,14 @@ types, or recognises the value's classes.
 """
 
 import sys
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
+from datetime import datetime
+from functools import reduce
+from itertools import chain
+from operator import or_
+from types import GenericAlias
 from typing import Any
 
 import msgspec
@@ -35,9 +42,29 @@ def note_for(value: Any) -> str:
         note = _Note(ANY.encode(value, sys.maxsize, "the value")[1])
     except Unfaithful as error:
         note = _Note(problem=str(error), class_name=type(value).__name__)
-        with suppress(DeclarationError, WrongReply):  # Its own class may have fields without a type.
-            note.shape = ValueType(type(value)).encode(value, sys.maxsize)[1]
+        with suppress(DeclarationError, WrongReply):  # Its classes may lack types, or be no valid union.
+            note.shape = ValueType(_annotation_of([value])).encode(value, sys.maxsize)[1]
     return msgspec.json.encode(note).decode() if note.shape or note.problem else ""
+
+
+def _annotation_of(values: Iterable[Any]) -> Any:
+    """Returns an annotation for all these values, which names the classes inside their lists, tuples and dicts."""
+    by_class: defaultdict[type, list[Any]] = defaultdict(list)
+    for value in values:
+        by_class[type(value)].append(value)
+    members: list[Any] = []
+    for cls, instances in by_class.items():
+        if cls is list:
+            members.append(GenericAlias(list, _annotation_of(chain.from_iterable(instances))))
+        elif cls is tuple:
+            members.append(GenericAlias(tuple, (_annotation_of(chain.from_iterable(instances)), ...)))
+        elif cls is dict:
+            keys = chain.from_iterable(instances)
+            items = chain.from_iterable(map(dict.values, instances))
+            members.append(GenericAlias(dict, (_annotation_of(keys), _annotation_of(items))))
+        else:
+            members.append(cls)
+    return reduce(or_, members) if members else Any
 
 
 class NotificationType:
@@ -60,7 +87,9 @@ class NotificationType:
         note = msgspec.json.decode(note_text, type=_Note)
         if note.problem:
             return self._recognize(body, note)
-        value = self._type.decode(body, note.shape)
+        # The note of a lone datetime is a shape, which only a value without an annotation is given.
+        value_type = ANY if isinstance(plain_value, datetime) else self._type
+        value = value_type.decode(body, note.shape)
         is_converted = self._type is not ANY and not isinstance(value, type(plain_value))
         return plain_value if is_converted else value
 
