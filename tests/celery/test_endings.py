@@ -193,6 +193,8 @@ def test_every_failure_is_stored_once_with_its_errback_and_fails_its_chord(simul
         assert tasks.story(f"body-{n}") == ["ChordError", "errback"], n
     assert len(simulated.dead(QUEUE)) == len(ENDINGS)
     assert not any(h.UNRECORDED in letter.headers for letter in simulated.dead(QUEUE))
+    assert "was interrupted" in simulated.log()
+    assert "will run again" not in simulated.log()
 
 
 def test_a_success_stays_whatever_its_handler_does(simulated) -> None:

@@ -270,7 +270,8 @@ class Settlement:
         error = cause.describe()
         reason = CUT_OFF if is_cut_off else error
         self.record_interruption([event], reason, seconds)
-        log.warning("job %s was interrupted: %s. The job will run again", describe_event(event.delivery), error)
+        # Only its handler knows whether it runs again.
+        log.warning("job %s was interrupted: %s", describe_event(event.delivery), error)
         self._outcomes.count_failure(event.delivery, f"a crash: {error}")
         message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: error}
 
