@@ -59,8 +59,8 @@ To connect an ORM
     ``StatementWatch`` let a time limit cancel a statement.
 To work in batches
     A ``ServiceThread`` takes requests from other threads, each of which waits at a ``gate``.
-To interrupt a call on another thread
-    ``start_waker`` returns a ``Waker``, which ends the call's wait for a socket or a child process.
+To interrupt async code
+    An ``OffloadScope`` ends what a cancelled task has handed to threads, pools and child processes.
 
 ``role_of``, ``has_flows`` and ``owning_queue`` say what a queue is for. ``deciding_error_of_attempt`` finds the one
 cause of a handler's exception group, and ``needs_main_thread`` recognizes an error that restarts a job there.
@@ -89,7 +89,7 @@ lazy from postroom.brokers.questions import CancelMode
 lazy from postroom.brokers.transactions import Transactions
 lazy from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 lazy from postroom.core.executor.main_thread import needs_main_thread
-lazy from postroom.core.executor.waker import Waker, start_waker
+lazy from postroom.core.executor.offloading import OffloadScope
 lazy from postroom.core.history.attempt import LogLine
 lazy from postroom.core.history.store import store_of
 lazy from postroom.core.outbox.after_commit import wake_after_session

@@ -135,6 +135,17 @@ def test_time_limits_that_only_the_worker_knows(local: Project) -> None:
                 await asyncio.sleep(0)
                 return "caught"
 
+        @app.task(soft_time_limit=0.3)
+        async def soft_thread():
+            def work():
+                try:
+                    while True:
+                        time.sleep(0.01)
+                finally:
+                    record("thread ended")
+
+            await asyncio.to_thread(work)
+
         @app.task(time_limit=0.3, acks_late=True)
         def deaf():
             record("deaf")
@@ -151,15 +162,16 @@ def test_time_limits_that_only_the_worker_knows(local: Project) -> None:
         """,
     )
     shop.python("""
-        for name in "soft", "soft_async", "deaf":
+        for name in "soft", "soft_async", "soft_thread", "deaf":
             app.send_task(f"tasks.{name}", task_id=name)
         stubborn.apply_async(task_id="stubborn", soft_time_limit=0.2, time_limit=2)
     """)
     with shop.worker():
-        shop.until(lambda: shop.dead().keys() == {"deaf", "stubborn"})
+        shop.until(lambda: shop.dead().keys() == {"deaf", "stubborn", "soft_thread"})
     assert shop.result("soft") == shop.result("soft_async") == ("SUCCESS", "caught")
     assert shop.result("deaf") == shop.result("stubborn") == ("FAILURE", "TimeLimitExceeded")
-    assert sorted(shop.records()) == [["deaf"], ["warned"]]
+    assert sorted(shop.records()) == [["deaf"], ["thread ended"], ["warned"]]
+    assert shop.result("soft_thread") == ("FAILURE", "SoftTimeLimitExceeded")
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import asyncio
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -61,3 +62,25 @@ def test_an_interruption_of_another_thread_than_the_main_one_cancels_the_corouti
     with ThreadPoolExecutor(1) as pool, pytest.raises(TimeLimitReached):
         pool.submit(handle).result()
     assert steps == ["interrupted"]
+
+
+def test_an_interrupted_wait_ends_the_thread_that_the_coroutine_awaits() -> None:
+    errors = []
+
+    def work(handler_thread: int) -> None:
+        try:
+            time.sleep(0.1)  # The handler's thread goes back to its wait, which cannot be observed.
+            raise_in_thread(handler_thread, TimeLimitReached)
+            for _ in range(500):
+                time.sleep(0.01)
+        except BaseException as error:
+            errors.append(type(error))
+            raise
+
+    def handle() -> None:
+        handler_thread = threading.get_ident()
+        call_cancellably(lambda: asyncio.to_thread(work, handler_thread))
+
+    with ThreadPoolExecutor(1) as pool, pytest.raises(TimeLimitReached):
+        pool.submit(handle).result()
+    assert errors == [TimeLimitReached]

@@ -14,7 +14,7 @@ from typing import Any
 
 from celery import Task
 
-from postroom.extend import await_in_event_context
+from postroom.extend import OffloadScope, await_in_event_context
 
 _thread = threading.local()
 
@@ -50,6 +50,7 @@ def _complete(coroutine: Coroutine[Any, Any, Any]) -> Any:
                     raise
                 interruptible.error = error  # a time limit has interrupted the loop, while the task was waiting
                 running.cancel()
+                interruptible.offloaded.interrupt(error)
         return running.result()
     finally:
         with suppress(asyncio.CancelledError, asyncio.InvalidStateError):
@@ -61,10 +62,17 @@ class _InterruptibleCoroutine:
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self.error: BaseException | None = None
+        self.offloaded = OffloadScope()
         self._coroutine = coroutine
 
     async def run(self) -> Any:
-        return await self
+        try:
+            async with self.offloaded:
+                return await self
+        except asyncio.CancelledError:
+            if self.error is None:
+                raise
+            raise self.error from None  # It has arrived during the wait for the offloaded work.
 
     def __await__(self) -> Generator[Any, None, Any]:
         thrown: BaseException | None = None

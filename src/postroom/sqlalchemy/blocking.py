@@ -27,11 +27,11 @@ def call_blocking[T](act: Callable[[], T]) -> T:
 def in_thread[T](act: Callable[[], T]) -> Awaitable[T]:
     """Starts a function on another thread, and returns an awaitable for its result. If the task is cancelled, the
     function and its statements go on."""
-    loop = asyncio.get_running_loop()
     threads = transaction_threads(os.getpid())
     context = copy_context()
     context.run(StatementScope.leave)  # so its statements are not cancelled either
-    return asyncio.shield(loop.run_in_executor(threads, context.run, act))
+    # With ``run_in_executor``, a time limit would interrupt the thread.
+    return asyncio.shield(asyncio.wrap_future(threads.submit(context.run, act)))
 
 
 async def call_on_session[T](session: Session | None, act: Callable[[], T]) -> T:

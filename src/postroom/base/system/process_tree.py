@@ -74,21 +74,35 @@ def with_descendants(processes: Iterable[Process]) -> set[Process]:
     return tree
 
 
+def descendants_of(pid: int) -> set[Process]:
+    """Returns the running processes below the one with this id."""
+    fields = read_stat(pid)
+    if not fields:
+        return set()
+    process = Process(pid, started=int(fields[_STARTED]))
+    return with_descendants([process]) - {process}
+
+
+def kill_descendants(pid: int) -> None:
+    """Sends SIGKILL to the processes below this one, except those that have left our process group."""
+    send_signal(signal.SIGKILL, filter(Process.is_in_our_group, descendants_of(pid)))
+
+
 def terminate(processes: Collection[Process], grace: float) -> None:
     """Sends SIGTERM to the processes and their descendants, and SIGKILL to those that are left after ``grace``
     seconds. It does not reap them, so that whoever waits for them gets their status."""
     deadline = time.monotonic() + grace
     survivors = with_descendants(processes)
-    _send_signal(signal.SIGTERM, survivors)
+    send_signal(signal.SIGTERM, survivors)
     while True:
         survivors = with_descendants(survivors)
         if not survivors or time.monotonic() >= deadline:
             break
         sleep(POLL_INTERVAL)
-    _send_signal(signal.SIGKILL, survivors)
+    send_signal(signal.SIGKILL, survivors)
 
 
-def _send_signal(number: int, processes: Iterable[Process]) -> None:
+def send_signal(number: int, processes: Iterable[Process]) -> None:
     # The oldest come first, because a parent could restart its child.
     for process in sorted(processes, key=lambda process: (process.started, process.pid)):
         with suppress(ProcessLookupError, PermissionError):

@@ -16,6 +16,7 @@ from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.statements import StatementScope
 
 from .consume import ItemOrBatch, Opened, begin_part, by_schema, end_part, items_of, marking_done
+from .offloading import OffloadScope, current_scope, watch_loop
 from .protocol import Item
 from .report import OutcomeReport
 from .scoreboard import EVENT_LOOP, RUNNING, Scoreboard
@@ -82,6 +83,7 @@ class HandlerTasks:
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = loop
         self._end: Future[None] | None = None
+        watch_loop(loop)
 
     def put(self, items: list[Item], slots: int) -> None:
         """Queues events to be consumed, ``slots`` at a time. For a batch handler they are one batch for each
@@ -150,10 +152,12 @@ class HandlerTasks:
         runner = self._runner
         task = asyncio.current_task()
         assert task is not None
+        offloaded = OffloadScope()
+        current_scope.set(offloaded)
 
         def interrupt() -> None:
             # The signal's handler runs on the main thread, but only the loop's thread may cancel the task.
-            self._loop.call_soon_threadsafe(_cancel, task, slot.statements)
+            self._loop.call_soon_threadsafe(_cancel, task, offloaded, slot.statements, slot.interruption())
 
         slot.interrupt = interrupt
         slot.stack = partial(of_task, task)
@@ -164,12 +168,12 @@ class HandlerTasks:
         with around_delivery:
             work = self._unstarted.pop(slot, None)  # It is gone if it has been recalled.
             if isinstance(work, list):
-                await self._attempt_batch(work, slot)
+                await self._attempt_batch(work, slot, offloaded)
             elif work is not None:
-                await self._attempt(work, slot)
+                await self._attempt(work, slot, offloaded)
         slot.vacate()
 
-    async def _attempt(self, item: Item, slot: Slot) -> None:
+    async def _attempt(self, item: Item, slot: Slot, offloaded: OffloadScope) -> None:
         runner = self._runner
         error: BaseException | None = None
         reply: bytes | None = None
@@ -206,12 +210,14 @@ class HandlerTasks:
                 reply = await runner.deliver_result_async(attempt, returned)
         except BaseException as raised:  # noqa: BLE001 - Whatever a handler raises is its failure.
             error = raised
+        if offloaded.interrupted:
+            await offloaded.end()
         interruption = slot.disarm()
         if error is not None:
             error = _cause(error, interruption)
         self._report.settle(item, error, reply, slot.started, idle=not self._waiting)
 
-    async def _attempt_batch(self, items: list[Item], slot: Slot) -> None:
+    async def _attempt_batch(self, items: list[Item], slot: Slot, offloaded: OffloadScope) -> None:
         """Decodes and consumes a batch, and reports the outcomes. An event that cannot be decoded fails alone. If the
         batch fails, its halves are queued as the next batches, and so get tasks of their own."""
         report = self._report
@@ -248,6 +254,8 @@ class HandlerTasks:
                 await runner.call(begin_part(report, decoded, restart))
         except BaseException as raised:  # noqa: BLE001 - Whatever a handler raises is its failure.
             error = raised
+        if offloaded.interrupted:
+            await offloaded.end()
         interruption = slot.disarm()
         if error is not None:
             error = _cause(error, interruption)
@@ -256,8 +264,11 @@ class HandlerTasks:
             self._waiting.appendleft([item for item, _, _ in half])
 
 
-def _cancel(task: asyncio.Task[None], statements: StatementScope) -> None:
+def _cancel(
+    task: asyncio.Task[None], offloaded: OffloadScope, statements: StatementScope, reason: BaseException | None
+) -> None:
     if task.cancel():
+        offloaded.interrupt(reason)
         statements.cancel()
 
 

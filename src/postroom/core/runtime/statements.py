@@ -61,7 +61,7 @@ class StatementScope:
     @staticmethod
     def for_thread() -> StatementScope:
         """Returns the scope of a call that a task hands to a thread. Create it in the task, and enter it on the
-        thread. No exception can interrupt such a call, so its statements are cancelled until it returns."""
+        thread. A cancelled task does not wait for such a call, so its statements are cancelled until it returns."""
         return _CallScope()
 
     @staticmethod

@@ -61,7 +61,7 @@ class DeclaredFunction:
         which runs on the handlers' loop."""
         result = self.outermost()(*args, **kwargs)
         if result is not None and inspect.isawaitable(result):
-            return await_on_loop(await_in_event_context(result))
+            return await_on_loop(_await_for_handler(result))
         return result
 
     async def call_async(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -72,6 +72,13 @@ class DeclaredFunction:
             return await function(*args, **kwargs)
         result = await _in_thread(partial(function, *args, **kwargs))
         return await result if isinstance(result, Awaitable) else result
+
+
+async def _await_for_handler[T](awaitable: Awaitable[T]) -> T:
+    from postroom.extend import OffloadScope  # A web process does not need it.
+
+    async with OffloadScope():
+        return await await_in_event_context(awaitable)
 
 
 def _takes_positions(wrapper: Callable[..., Any]) -> bool:

@@ -2,8 +2,6 @@
 
 import inspect
 import os
-import threading
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
@@ -11,14 +9,13 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
-from postroom.base.system import safe_points
 from postroom.base.system.contexts import uninherited
-from postroom.base.system.interruption import make_interruption_class, raise_if_missed, raise_in_thread
+from postroom.base.system.interruption import raise_if_missed
 from postroom.base.system.libraries import imported
 from postroom.base.system.threads import call_into_future, call_with_timeout, new_lock
 from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
-from postroom.extend import Attempt, StatementScope, current, current_attempt, running
+from postroom.extend import Attempt, StatementScope, current, running
 
 from .corrections import note_used_key
 from .functions import is_async
@@ -27,7 +24,7 @@ if TYPE_CHECKING:
     import asyncio
     from concurrent.futures import Executor
 
-    from postroom.extend import Waker
+    from postroom.extend import OffloadScope
 
 
 MAX_THREADS: Final = 1000
@@ -127,100 +124,9 @@ async def call_in_thread[T](act: Callable[[], T]) -> T:
     raise timeouts[0]
 
 
-class _PlainStep[T]:
-    """The call of a plain step in an async flow. One thread runs it, and the flow's task can stop it."""
-
-    def __init__(self, act: Callable[[], T]) -> None:
-        self._act = act
-        self._lock = threading.RLock()  # The interruption takes it too, and may arrive within ``_leave``.
-        self._thread: int | None = None
-        self._native_id = 0
-        self._created = time.monotonic()
-        self._is_stopped = False
-        self._is_interrupted = False
-        self._waker: Waker | None = None
-
-    def run(self) -> T:
-        try:
-            try:
-                with self._lock:
-                    if self._is_stopped:
-                        raise PostroomError(_CANCELLED)
-                    self._thread, self._native_id = threading.get_ident(), threading.get_native_id()
-                return self._act()
-            finally:
-                self._leave()
-        finally:
-            self._leave()  # The interruption may have hit the first call.
-
-    def _leave(self) -> None:
-        with self._lock:
-            if self._is_stopped and self._thread is not None:
-                raise_in_thread(self._thread, None)
-                if self._waker is not None:
-                    self._waker.finish()
-                from postroom.base.system.idle_threads import note_interruption  # A web process does not need it.
-
-                note_interruption()
-            self._thread = None
-
-    async def stop(self) -> None:
-        """Interrupts the step as a time limit does, and waits for its end, so that neither its retry nor the
-        compensation overtakes it. If it cannot be woken from a blocking call, it is killed at the hard limit."""
-        import asyncio
-
-        reason = current_attempt().interruption() or TimeLimitReached()
-        statements = StatementScope.current() or StatementScope()
-        with self._lock:
-            self._is_stopped = True
-        self._interrupt(reason, statements)
-        statements.cancel()
-        while self._thread is not None:
-            with suppress(asyncio.CancelledError):  # The consumer's own time limit follows that of the step.
-                await asyncio.sleep(POLL_INTERVAL)
-            self._interrupt(reason, statements)
-
-    def _interrupt(self, reason: BaseException, statements: StatementScope) -> None:
-        """Raises ``reason`` in the step once, at a safe point."""
-        from postroom.extend import start_waker  # a web process does not need it
-
-        def prepare() -> type[BaseException] | None:
-            with self._lock:
-                if self._thread is None or self._is_interrupted:
-                    return None
-                self._is_interrupted = True
-                self._waker = start_waker(self._thread, self._native_id, self._created, statements)
-                return error
-
-        with self._lock:
-            if self._thread is None or self._is_interrupted:
-                return
-            error = make_interruption_class(reason, self._on_raise)
-            if safe_points.raise_if_safe(self._thread, error):
-                prepare()
-            else:
-                safe_points.raise_at_safe_point(self._thread, prepare)
-
-    def _on_raise(self) -> None:
-        with self._lock:  # The exception may arrive before the waker has started.
-            if self._waker is not None:
-                self._waker.on_raise()
-
-
 async def call_function(act: partial[Any]) -> Any:
-    """Returns the result of a step's function in an async handler. A plain one runs like ``call_in_thread``, and is
-    stopped if the task is cancelled."""
-    import asyncio
-
-    if is_async(act.func):
-        value = act()
-    else:
-        step = _PlainStep(act)
-        try:
-            value = await call_in_thread(step.run)
-        except asyncio.CancelledError:
-            await step.stop()
-            raise
+    """Returns the result of a step's function in an async handler. A plain one runs like ``call_in_thread``."""
+    value = act() if is_async(act.func) else await call_in_thread(act)
     # A lambda, or an async function behind a decorator, returns what is to be awaited.
     return await value if inspect.isawaitable(value) else value
 
@@ -262,38 +168,49 @@ async def call_step[T](
     attempt: Attempt, act: Callable[[], Awaitable[T]], key: Callable[[], str], limit: float | None
 ) -> T:
     """Awaits a step for at most ``limit`` seconds, in the surroundings that ``idempotent`` gives a synchronous one.
-    Unless its event is cancelled, a cancellation of the task cancels the step's database statements and becomes an
-    ordinary failure of the step, which counts towards its ``max_attempts``."""
+    A cancellation of the task ends the step's threads, subprocesses and database statements, so that neither its
+    retry nor the compensation overtakes them. Unless its event is cancelled, it then becomes an ordinary failure of
+    the step, which counts towards its ``max_attempts``."""
     import asyncio
+
+    from postroom.extend import OffloadScope  # A web process does not need it.
 
     token, database = _key.set(key), current().database
     try:
         async with nullcontext() if database is None else database.around_async_step():
             with StatementScope() as statements:
                 try:
-                    return await (act() if limit is None else _within(attempt, act, limit, statements))
+                    async with OffloadScope() as offloaded:
+                        return await (act() if limit is None else _within(attempt, act, limit, offloaded, statements))
                 except asyncio.CancelledError as error:
                     interruption = attempt.interruption()
                     if isinstance(interruption, EventCancelled):
                         raise
-                    statements.cancel()
                     raise interruption or PostroomError(_CANCELLED) from error
     finally:
         _key.reset(token)
 
 
 async def _within[T](
-    attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, statements: StatementScope
+    attempt: Attempt,
+    act: Callable[[], Awaitable[T]],
+    limit: float,
+    offloaded: OffloadScope,
+    statements: StatementScope,
 ) -> T:
-    """Awaits ``act()``, and returns its result. After ``limit`` seconds it cancels the step and its
-    ``statements``, and raises TimeLimitReached. The consumer's own limit follows if the step goes on."""
+    """Awaits ``act()``, and returns its result. After ``limit`` seconds it cancels the step, its ``offloaded`` work
+    and its ``statements``, and raises TimeLimitReached. The consumer's own limit follows if the step goes on."""
     import asyncio
+
+    def stop_work() -> None:
+        offloaded.interrupt(_over_limit(limit))
+        statements.cancel()
 
     attempt.restart_time_limit(limit + TIME_LIMIT_MARGIN)
     try:
         # The timer is not that of ``timeout``, because a cancelled step may wait for its statement before it ends.
         async with asyncio.timeout(None) as timeout:
-            timer = asyncio.get_running_loop().call_later(limit, _expire, timeout, statements)
+            timer = asyncio.get_running_loop().call_later(limit, _expire, timeout, stop_work)
             try:
                 return await act()
             finally:
@@ -301,11 +218,15 @@ async def _within[T](
     except TimeoutError as error:
         if not timeout.expired():
             raise
-        raise TimeLimitReached(f"over its limit of {limit:g} s") from error.__cause__
+        raise _over_limit(limit) from error.__cause__
 
 
-def _expire(timeout: asyncio.Timeout, statements: StatementScope) -> None:
+def _over_limit(limit: float) -> TimeLimitReached:
+    return TimeLimitReached(f"over its limit of {limit:g} s")
+
+
+def _expire(timeout: asyncio.Timeout, stop_work: Callable[[], None]) -> None:
     import asyncio
 
     timeout.reschedule(0)
-    asyncio.get_running_loop().call_soon(statements.cancel)  # after the task is cancelled, and before it goes on
+    asyncio.get_running_loop().call_soon(stop_work)  # after the task is cancelled, and before it goes on

@@ -9,6 +9,8 @@ from typing import Any, Final
 from asgiref.current_thread_executor import CurrentThreadExecutor
 from asgiref.sync import AsyncToSync, async_to_sync
 
+from postroom.extend import OffloadScope
+
 WAKE_INTERVAL: Final = 0.25
 """Seconds after which the waiting thread notices an interruption."""
 
@@ -28,7 +30,8 @@ def call_cancellably[T](function: Callable[[], Awaitable[T]]) -> T:
         started.set_result((task, executor))
         task.get_loop().call_later(WAKE_INTERVAL, _keep_waking, executor, ended)
         try:
-            return await function()
+            async with OffloadScope():
+                return await function()
         finally:
             ended.set_result(None)
 
