@@ -35,7 +35,7 @@ from postroom.core.runtime.handler_loop import HandlerLoop, current_loop
 from postroom.core.runtime.runtime import current, override, settings
 from postroom.errors import DeclarationError, PostroomError
 
-from . import burial, fork, handler_log
+from . import burial, fork, handler_log, lifeline
 from .database_server import database_kind
 from .handlers import Handlers, Started
 from .lifespans import Lifespans
@@ -145,7 +145,7 @@ def _prepare_fork(channel: ConsumerChannel) -> str:
     """Has the extensions close their connections. Returns why a fork is still unsafe, or "" if it is safe."""
     for extension in current().extensions.select(Extension.before_fork):
         extension.before_fork()
-    return fork.obstacle(channel.descriptors)
+    return fork.obstacle([*channel.descriptors, *lifeline.descriptors])
 
 
 def _serve(
@@ -161,6 +161,8 @@ def _serve(
     handlers.start()
     database = current().database
     channel.send(Ready([] if database is None else database.connection_pools()))
+    if start.foreground:  # From now on a thread reads the socket, and ends our children if the consumer dies.
+        prctl(PR_SET_PDEATHSIG, 0)
     handlers.run(channel.inbox)
 
 
@@ -188,7 +190,7 @@ class ConsumerChannel:
                 if not data:
                     break
                 yield from frames.feed(data)
-        os._exit(1)
+        lifeline.exit_with_children()
 
     def _receive_with_fds(self) -> bytes:
         data, self.received, _, _ = socket.recv_fds(self._sock, READ_AT_ONCE, _FORK_DESCRIPTORS)
@@ -242,11 +244,12 @@ def _prepare_process(scoreboard_fd: int) -> None:
 
 
 def _bind_to_consumer(scoreboard_fd: int) -> None:
-    """Registers the signal that dumps all stacks, and has the kernel kill this process when its consumer dies. That
-    works even while C code runs and the closed socket goes unnoticed."""
+    """Registers the signal that dumps all stacks, and has the kernel kill this process and its group when its
+    consumer dies. That works even while C code runs and the closed socket goes unnoticed."""
     os.lseek(scoreboard_fd, 0, os.SEEK_END)
     faulthandler.register(STACKS, file=scoreboard_fd, all_threads=True, chain=False)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    lifeline.attach()
 
 
 def load(start: Start) -> None:

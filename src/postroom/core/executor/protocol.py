@@ -501,6 +501,8 @@ class Frames:
 def sender(sock: socket.socket) -> Callable[..., None]:
     """Returns a thread-safe function that sends messages to the consumer, and blocks if the consumer reads slowly.
     It exits the process if the consumer is gone, or if it is called in a child that the application has forked."""
+    from .lifeline import exit_with_children  # Only an executor needs it.
+
     lock = threading.Lock()
     pid = os.getpid()
 
@@ -511,7 +513,9 @@ def sender(sock: socket.socket) -> Callable[..., None]:
         with lock:
             try:
                 sock.sendall(data)
-            except OSError:  # the consumer is gone, or the application has closed our socket
+            except ConnectionError:  # the consumer is gone
+                exit_with_children()
+            except OSError:  # the application has closed our socket
                 os._exit(1)
 
     return send

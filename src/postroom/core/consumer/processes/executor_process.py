@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from msgspec import ValidationError
 
+from postroom.base.system import process_tree
 from postroom.base.system.child_processes import python_command
 from postroom.core.executor.protocol import (
     SOFT_LIMIT,
@@ -249,7 +250,7 @@ class ExecutorProcess:
             self._loop.call_later(self._grace, self.kill)
 
     def kill(self) -> None:
-        """Kills the executor, and its whole process group if it leads one."""
+        """Kills the executor together with the processes that it has started."""
         self.killed = True
         if not self.pid or self.status is not None:
             return
@@ -257,6 +258,7 @@ class ExecutorProcess:
             if os.getpgid(self.pid) == self.pid:
                 os.killpg(self.pid, signal.SIGKILL)
             else:
+                process_tree.kill_descendants(self.pid)
                 os.kill(self.pid, signal.SIGKILL)
 
     def signal(self, number: int) -> None:
