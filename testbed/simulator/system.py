@@ -31,7 +31,7 @@ from postroom.base.system import (
     process_usage,
     threads,
 )
-from postroom.core.executor import executor, fork, lifeline, memory_release, report, thread_safety
+from postroom.core.executor import executor, fork, lifeline, memory_release, random_generators, report, thread_safety
 from postroom.core.runtime import stop_signal
 
 from . import blocking, programs, sockets
@@ -116,6 +116,7 @@ def install(kernel: Kernel, seed: int) -> None:
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
             fork: {"obstacle": lambda _: ""},
             lifeline: {"attach": _do_nothing, "exit_with_children": lambda: exit_process(1)},
+            random_generators: {"start_watching": _do_nothing},
             report: {"peak": lambda: current().process.memory},
             threads: {"_thread_local": blocking.Local()},
             interruption: {"raise_in_thread": blocking.raise_in_thread},

@@ -96,6 +96,57 @@ def test_an_application_that_cannot_be_forked_is_imported_by_each_executor(stage
     assert why in stage.log()
 
 
+def draw_in_two_executors(stage, generators):
+    """Returns the names of those ``generators`` that draw the same number in both. That is the source of a dict."""
+    code = f"""
+from tests.apps.acts import ACTS, gate
+{generators}
+def draw(event):
+    note("drawn", n={{name: generator.random() for name, generator in generators.items()}})
+    gate(event)
+ACTS["gate"] = draw
+"""
+    write(stage, code)
+    start(stage)
+    occupy(stage, 2)
+    first, second = stage.ns("drawn")
+    return {name for name in first if first[name] == second[name]}
+
+
+@pytest.mark.medium
+def test_a_random_generator_repeats_its_numbers_only_if_it_has_a_seed(stage):
+    generators = """
+class Dice(random.Random): pass
+generators = {name: random.Random() for name in ("plain", "used", "seeded later", "restored")}
+generators |= {"subclass": Dice(), "seeded": random.Random(0), "seed removed": random.Random(0)}
+generators["used"].random()
+generators["seeded later"].seed(7)
+generators["restored"].setstate(random.Random(7).getstate())
+generators["seed removed"].seed()
+"""
+    assert draw_in_two_executors(stage, generators) == {"seeded", "seeded later", "restored"}
+    assert len(stage.effects("import")) == 1
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_generator_of_numpy_repeats_its_numbers_only_if_it_has_a_seed(stage, is_restored):
+    pytest.importorskip("numpy")
+    generators = f"""
+from numpy.random import Generator, Philox, RandomState, default_rng
+class Spawning:
+    parent = default_rng()
+    def random(self): return self.parent.spawn(1)[0].random()
+generators = dict(plain=default_rng(), philox=Generator(Philox()), legacy=RandomState(), spawning=Spawning())
+generators |= dict(seeded=default_rng(2**127), seeded_legacy=RandomState(7))
+if {is_restored}:
+    generators["plain"].bit_generator.state = default_rng(7).bit_generator.state
+"""
+    repeating = {"seeded", "seeded_legacy", "plain"} if is_restored else {"seeded", "seeded_legacy"}
+    assert draw_in_two_executors(stage, generators) == repeating
+    assert len(stage.effects("import")) == (2 if is_restored else 1)
+
+
 @pytest.mark.medium
 def test_temporary_files_that_were_deleted_do_not_prevent_forking(stage):
     write(stage, "with tempfile.NamedTemporaryFile(), tempfile.TemporaryDirectory(): pass")

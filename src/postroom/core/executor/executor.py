@@ -35,7 +35,7 @@ from postroom.core.runtime.handler_loop import HandlerLoop, current_loop
 from postroom.core.runtime.runtime import current, override, settings
 from postroom.errors import DeclarationError, PostroomError
 
-from . import burial, fork, handler_log, lifeline
+from . import burial, fork, handler_log, lifeline, random_generators
 from .database_server import database_kind
 from .handlers import Handlers, Started
 from .lifespans import Lifespans
@@ -89,6 +89,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     log = handler_log.log_to_stderr(start.log)
     if start.forks:
         fork.watch_temporary_files()
+        random_generators.start_watching()
     try:
         current().extensions.awaits_startup = True
         load(start)
@@ -119,6 +120,7 @@ def work(channel: ConsumerChannel, declared: Declared, start: Start, log: handle
             channel.send(HooksDone(errors))
     channel.expects_fork = False
     fork.stop_watching_temporary_files()
+    random_generators.stop_watching()
     loop = HandlerLoop()
     current_loop.set(loop)
     with closing(loop), ExitStack() as stops:
@@ -145,7 +147,7 @@ def _prepare_fork(channel: ConsumerChannel) -> str:
     """Has the extensions close their connections. Returns why a fork is still unsafe, or "" if it is safe."""
     for extension in current().extensions.select(Extension.before_fork):
         extension.before_fork()
-    return fork.obstacle([*channel.descriptors, *lifeline.descriptors])
+    return random_generators.prepare_fork() or fork.obstacle([*channel.descriptors, *lifeline.descriptors])
 
 
 def _serve(

@@ -22,7 +22,8 @@ from typing import Any, Final
 
 from postroom.base.system import process_hooks
 from postroom.base.system.child_processes import PR_SET_NAME, prctl
-from postroom.base.system.libraries import imported
+
+from . import random_generators
 
 TEMPLATE_NAME: Final = b"postroom-templ"
 """The name under which ``top`` shows the template."""
@@ -125,14 +126,6 @@ def _reopen_files() -> None:
             os.close(new_fd)
 
 
-def _reseed() -> None:
-    """Reseeds the random generators of NumPy and PyTorch, as a new process would."""
-    if (numpy_random := imported("numpy.random")) is not None:
-        numpy_random.seed()  # Python does this only for its own generator
-    if (torch := imported("torch")) is not None:
-        torch.default_generator.seed()
-
-
 def _has_shared_memory() -> bool:
     mappings = (line.split() for line in (_PROCESS / "maps").read_bytes().splitlines())
     return any(fields[1] == b"rw-s" for fields in mappings)
@@ -179,7 +172,7 @@ def fork(template: bool, foreground: bool) -> bool:
         os.setpgid(0, 0)
     while os.getppid() == parent:  # This waits until the consumer has adopted the copy.
         time.sleep(0.0002)
-    _reseed()
+    random_generators.reseed()
     return True
 
 
