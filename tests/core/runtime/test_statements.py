@@ -122,7 +122,7 @@ async def to_thread(how: str) -> None:
 @job(**limited)
 async def stubborn() -> None:
     def twice():
-        with suppress(Exception):
+        with suppress(BaseException):
             slow("stubborn", "first")
         slow("stubborn", "second")
     await on_thread(twice)()
