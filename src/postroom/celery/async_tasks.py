@@ -14,7 +14,8 @@ from typing import Any
 
 from celery import Task
 
-from postroom.extend import OffloadScope, await_in_event_context
+from postroom.extend import await_in_event_context
+lazy from postroom.extend import OffloadScope
 
 _thread = threading.local()
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from asgiref.current_thread_executor import CurrentThreadExecutor
 from asgiref.sync import AsyncToSync, async_to_sync
 
-from postroom.extend import OffloadScope
+lazy from postroom.extend import OffloadScope
 
 WAKE_INTERVAL: Final = 0.25
 """Seconds after which the waiting thread notices an interruption."""
