@@ -68,6 +68,24 @@ def test_all_processes_use_the_file_beside_the_package(tmp_path: Path, variables
     assert brokers_in(tmp_path) == ["our-packages/postroom.db"]
 
 
+@pytest.mark.parametrize("file", ["src/postroom.db", "postroom.db"], ids=["new", "of release 0.11"])
+def test_a_package_has_the_same_file_with_and_without_src_in_its_name(tmp_path: Path, file: str) -> None:
+    shop = Application(tmp_path / "src")
+    variables = {"POSTROOM_BROKER": f"sqlite:///{tmp_path / file}"} if file == "postroom.db" else {}
+    shop.run("-c", ENQUEUE.replace("shop", "src.shop"), cwd=tmp_path, **variables)
+    shop.run("-c", ENQUEUE, cwd=shop.source)
+    output = shop.run("-m", "postroom", "worker", "--app", "src.shop", "--until-empty", cwd=tmp_path)
+    assert output.count("noted it") == 2
+    assert brokers_in(tmp_path) == [file]
+
+
+def test_a_worker_refuses_to_miss_the_file_of_a_shorter_package_name(tmp_path: Path) -> None:
+    shop = Application(tmp_path / "backend")
+    shop.run("-c", ENQUEUE, cwd=tmp_path)
+    refusal = shop.run("-m", "postroom", "worker", "--app", "backend.shop", cwd=tmp_path, fails=True)
+    assert f"its queue 'note' has jobs or workers in {shop.source}/postroom.db" in refusal
+
+
 def test_an_installed_application_must_name_its_broker(tmp_path: Path) -> None:
     shop = Application(tmp_path / "site-packages")
     assert "Name the broker with an absolute path" in shop.run("-c", ENQUEUE, cwd=tmp_path, fails=True)
@@ -83,7 +101,7 @@ def test_jobs_in_two_folders_must_name_their_broker(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_jobs_in_the_current_folder_must_be_moved_first(tmp_path: Path) -> None:
-    shop = Application(tmp_path / "src")
+    shop = Application(tmp_path / "lib")
     shop.run("-c", ENQUEUE, cwd=tmp_path, POSTROOM_BROKER=f"sqlite:///{tmp_path}/postroom.db")
     move = command_in(shop.run(*WORKER, cwd=tmp_path, fails=True))
     assert command_in(shop.run("-c", ENQUEUE, cwd=tmp_path, fails=True)) == move
@@ -92,11 +110,11 @@ def test_jobs_in_the_current_folder_must_be_moved_first(tmp_path: Path) -> None:
 
 
 def test_the_file_of_another_project_is_no_obstacle(tmp_path: Path) -> None:
-    shop = Application(tmp_path / "src")
+    shop = Application(tmp_path / "lib")
     (tmp_path / "other.py").write_text("import postroom; postroom.queue_json_publish(postroom.Queue('others'), {})")
     shop.run("other.py", cwd=tmp_path)
     shop.run("-c", ENQUEUE, cwd=tmp_path)
-    assert brokers_in(tmp_path) == ["postroom.db", "src/postroom.db"]
+    assert brokers_in(tmp_path) == ["lib/postroom.db", "postroom.db"]
 
 
 @pytest.mark.slow

@@ -4,6 +4,10 @@ import os
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
+from typing import Final
+
+SOURCE_FOLDER: Final = "src"
+"""Python can import this folder as a namespace package, but ``src.shop`` and ``shop`` are the same application."""
 
 
 def folder_of_module(module: ModuleType | None) -> str | None:
@@ -14,7 +18,17 @@ def folder_of_module(module: ModuleType | None) -> str | None:
     if not file or package.partition(".")[0] == "postroom" or not Path(file).is_file():
         return None
     depth = package.count(".") + 1 if package else 0
+    if package.partition(".")[0] == SOURCE_FOLDER:
+        depth -= 1
     return _outside_packages(Path(os.path.abspath(file)).parents[depth])  # noqa: PTH100
+
+
+def other_folders_of_module(module: ModuleType) -> list[str]:
+    """Returns the folders of the namespace packages that contain the module. A process that has one of them on its
+    path imports the module under a shorter name, and takes that folder for the application's."""
+    depth = len(_package_of(module).split("."))
+    folders = Path(module.__file__ or "").resolve().parents[:depth]
+    return [str(folder) for folder in folders if not _is_package(folder)]
 
 
 def folder_of_app(app: str) -> str | None:
@@ -24,7 +38,10 @@ def folder_of_app(app: str) -> str | None:
     if spec is None:
         return None
     place = next(iter(spec.submodule_search_locations or ()), spec.origin)
-    return _outside_packages(Path(place).parent) if place else None
+    if not place:
+        return None
+    is_source_folder = Path(place).name == SOURCE_FOLDER
+    return _outside_packages(Path(place) if is_source_folder else Path(place).parent)
 
 
 def folder_of_settings(module: ModuleType) -> Path:

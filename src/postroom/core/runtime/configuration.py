@@ -29,7 +29,13 @@ from postroom.base.settings import (
     names_database,
 )
 from postroom.base.system import suites
-from postroom.base.system.application_folder import folder_of_app, folder_of_module, folder_of_settings
+from postroom.base.system.application_folder import (
+    SOURCE_FOLDER,
+    folder_of_app,
+    folder_of_module,
+    folder_of_settings,
+    other_folders_of_module,
+)
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.libraries import is_library
 from postroom.base.url import in_namespace, namespace_of, validate_namespace
@@ -117,8 +123,9 @@ class Configuration:
         return None
 
     def former_files(self) -> set[str]:
-        """Returns the existing SQLite files that earlier releases would have used instead of the broker's."""
-        folders = [self._current_folder()] if self._lacks_base_dir() else self._former_dirs
+        """Returns the existing SQLite files that earlier releases would have used instead of the broker's, or that
+        a process uses which imports the application under another name."""
+        folders = self._other_folders() if self._lacks_base_dir() else self._former_dirs
         files = {self.existing_file(self._configured, folder) for folder in folders}
         return {file for file in files if file and f"sqlite:///{file}" != self._location(self._url())}
 
@@ -284,6 +291,10 @@ class Configuration:
         """Returns whether this setting comes from a flag or the environment."""
         return self._given(name)[1] not in ("default", self._configured_by)
 
+    def is_configured(self) -> bool:
+        """Returns whether the application has given its settings, or a flag or the environment names the broker."""
+        return self._base_dir is not None or self.is_overridden("broker")
+
     def awaits_database(self) -> bool:
         """Returns whether the broker is the database of an application that has not named it yet."""
         broker, _ = self._given("broker")
@@ -345,10 +356,26 @@ class Configuration:
         """Returns the folder at which a relative path in the setting ``broker`` starts."""
         if self._lacks_base_dir():
             own_folders = (folder for folder in self._application_folders() if not is_library(folder))
-            return next(own_folders, None) or self._current_folder()
+            folder = next(own_folders, None)
+            return self._current_folder() if folder is None else self._folder_in_use(folder)
         if self._base_dir and self._given("broker")[1] != "flag":
             return self._base_dir
         return self._current_folder()
+
+    def _folder_in_use(self, folder: str) -> str:
+        """Returns the application's folder, or its parent if only that has the broker's file. Release 0.11 put it
+        there for an application that was imported as ``src.shop``."""
+        parent_folder, name = os.path.split(folder)
+        if name != SOURCE_FOLDER or self.existing_file(self._configured, folder):
+            return folder
+        return parent_folder if self.existing_file(self._configured, parent_folder) else folder
+
+    def _other_folders(self) -> list[str]:
+        folders = {self._current_folder()}
+        for module, folder in self._declaring_modules.items():
+            if folder:
+                folders.update(other_folders_of_module(module))
+        return sorted(folders)
 
     def _lacks_base_dir(self) -> bool:
         """Returns whether the broker is a relative path, and no setting or flag says where that starts."""

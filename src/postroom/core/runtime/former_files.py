@@ -1,4 +1,5 @@
-"""Looks for jobs in the SQLite files that release 0.10 and earlier would have used instead of the broker."""
+"""Looks for jobs in the SQLite files that earlier releases would have used instead of the broker, or that a process
+uses which imports the application under another name."""
 
 from collections.abc import Collection
 from contextlib import closing
