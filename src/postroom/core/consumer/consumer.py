@@ -54,7 +54,7 @@ from .reporting.backlog_log import BacklogLog
 from .reporting.health import HealthPages
 from .reporting.status import StatusReporter
 from .reporting.systemd import SystemdNotifier
-from .reporting.unserved_queues import look_for_unserved
+from .reporting.unserved_queues import UnservedQueues
 from .reporting.watchdog import Watchdog
 from .shutdown import GracePeriod, Shutdown
 from .stop_request import StopRequest
@@ -259,6 +259,7 @@ class Consumer:
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(parts.session, parts.queues, parts.cycle, stop.give_up)
         self._metrics = MetricsWriter(self._broker, self._log.metrics, self._reports_for_metrics)
+        self._unserved = UnservedQueues(self._broker, options.queues, lambda: self._declared, parts.queues)
         self._status = StatusReporter(
             session=parts.session,
             queues=parts.queues,
@@ -362,12 +363,9 @@ class Consumer:
             log.info("these queues are dedicated, so each needs a worker of its own: %s", dedicated_names)
 
     def _start_monitors(self, background: BackgroundTasks) -> None:
-        for monitor in (self._watchdog, self._status, self._metrics):
+        for monitor in (self._watchdog, self._status, self._metrics, self._unserved):
             background.start(monitor.run())
         background.start(BacklogLog(self._broker, self._status.full_queues).run())
-        prefixes = {queue.policy.sibling_prefix for queue in self._initial_queues if queue.policy.sibling_prefix}
-        if prefixes:
-            background.start(look_for_unserved(self._broker, tuple(prefixes), self._queues))
 
     async def _reload_after_saves(self) -> None:
         while True:
@@ -379,7 +377,7 @@ class Consumer:
             self._executors.forward_failure(failure)
 
     async def _stop_when_empty(self) -> None:
-        if problem := await self._drain_monitor.wait(self._executors.drain_outboxes):
+        if problem := await self._drain_monitor.wait(self._executors.drain_outboxes, self._unserved.find):
             self._stop.give_up(problem)
         self._stop.requested.set()
 

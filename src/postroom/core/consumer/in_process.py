@@ -32,6 +32,7 @@ from .queue_selection import QueueSelection, select_queues, without_foreign_queu
 from .recording.log import ConsumerLog
 from .recording.metrics import MetricsWriter
 from .reporting.health import HealthPages
+from .reporting.unserved_queues import UnservedQueues
 from .until_empty import connect_with_timeout
 
 
@@ -83,9 +84,12 @@ def run(
     metrics = MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, declarations)
     metrics_future = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
+    unserved = UnservedQueues(broker, queues, lambda: declared, {queue.name for queue in declarations})
+    unserved_future = asyncio.run_coroutine_threadsafe(unserved.run(), loop)
     drain_future: Future[str] = Future()
     if until_empty:
-        drain_future = asyncio.run_coroutine_threadsafe(consumer.until_empty.wait(_drain_outboxes), loop)
+        draining = consumer.until_empty.wait(_drain_outboxes, unserved.find)
+        drain_future = asyncio.run_coroutine_threadsafe(draining, loop)
         drain_future.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
     health_pages.check = lambda: True
     announce_and_log("ready")
@@ -101,6 +105,7 @@ def run(
         announce_and_log("stopping")
     announce_and_log("stopped")
     metrics_future.cancel()
+    unserved_future.cancel()
     wait(schedules.stop())
     wait(metrics.finish())
     wait(log.finish())

@@ -16,7 +16,7 @@ from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.session import Session
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, PostroomError
 
 from .cycle.cycle import Cycle
 from .cycle.holds import Holds
@@ -35,6 +35,8 @@ RETURN_MARGIN: Final = 1.5  # seconds by which a postponed event may be late; Ra
 
 DrainOutboxes = Callable[[list[str]], Awaitable[str]]
 """Publishes the outboxes' rows for these queues. Returns why that has failed, or an empty string."""
+FindUnserved = Callable[[], Awaitable[list[str]]]
+"""Returns the other queues that have ready events and no consumer. Raises PostroomError and TimeoutError."""
 
 
 class DrainPending(Struct, frozen=True):
@@ -69,6 +71,16 @@ async def connect_with_timeout(connecting: Awaitable[None], broker: Broker) -> N
         ) from None
 
 
+async def _describe_end(find_unserved: FindUnserved) -> str:
+    try:
+        names = await find_unserved()
+    except PostroomError, TimeoutError:
+        return "this worker's queues are done, but it could not check the others"
+    if names:
+        return f"this worker's queues are done, but jobs still wait in {abbreviate_names(names)}"
+    return "nothing is ready or running"
+
+
 async def report_slow_import(app: str) -> None:
     """Logs periodically that the application has not been imported yet. Runs until cancelled."""
     while True:
@@ -94,7 +106,7 @@ class DrainMonitor(Struct, frozen=True, kw_only=True):
     schedules: SchedulePublishers
     is_connected: Callable[[], bool]
 
-    async def wait(self, drain_outboxes: DrainOutboxes) -> str:
+    async def wait(self, drain_outboxes: DrainOutboxes, find_unserved: FindUnserved) -> str:
         """Waits until nothing is ready or running, and returns an empty string. Returns the reason instead if the
         queues cannot be emptied, or if nothing has moved for ``PATIENCE`` seconds."""
         progressed_at = logged_at = time.monotonic()
@@ -110,7 +122,7 @@ class DrainMonitor(Struct, frozen=True, kw_only=True):
                 if state == previous_state and not has_arrivals:
                     if state.problems:
                         return f"the queues may not be empty: {'; '.join(state.problems)}"
-                    log.info("nothing is ready or running")
+                    log.info("%s", await _describe_end(find_unserved))
                     return ""
             else:
                 is_shrinking = state.event_count < previous_count < math.inf

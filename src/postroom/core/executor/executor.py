@@ -306,6 +306,7 @@ def _declare(startup: Startup) -> Declared:
         release=configured.release or "",
         history=configured.history_options,
         environment=configured.environment,
+        management=configured.management,
         has_burial_listeners=bool(burial.observers(Interest.DEAD_LETTERS)),
     )
 

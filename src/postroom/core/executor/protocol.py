@@ -47,7 +47,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 36
+PROTOCOL = 37
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -153,6 +153,7 @@ class Declared(Struct, tag=2, array_like=True):
     database: DatabaseKind = DatabaseKind.NONE
     source_folders: list[str] = []
     environment: str | None = None
+    management: str | None = None
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))
