@@ -103,6 +103,19 @@ def test_saved_code_runs_or_the_worker_says_why_not(terminal: Terminal) -> None:
     terminal.wait_for("hello")
 
 
+@pytest.mark.slow
+def test_a_package_that_is_imported_lazily_from_another_folder_is_watched(
+    terminal: Terminal, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    sibling = tmp_path_factory.mktemp("sibling") / "prices.py"
+    sibling.write_text("print('the first prices')")
+    terminal.save("workers.py", f"import sys\nsys.path.append({str(sibling.parent)!r})\nlazy import prices")
+    terminal.start()
+    terminal.wait_for("consuming")
+    sibling.write_text("print('the corrected prices')")
+    terminal.wait_for("the corrected prices")
+
+
 @pytest.mark.parametrize(
     "job", ["plain", *(pytest.param(job, marks=pytest.mark.slow) for job in ("awaited", "stepped"))]
 )

@@ -37,6 +37,13 @@ NOT_INSTALLED = {
         "starlette",
     ),
 }
+OWN_IMPORT = re.compile(r"^(?=(?:from|import) (?:shop\b|\.))", re.MULTILINE)
+LAZY_MODES = ("normal", "all")
+# SQLAlchemy, Alembic and pytest fail if all their own imports are lazy.
+EAGER_LIBRARIES = """
+import sys
+sys.set_lazy_imports_filter(lambda importer, *_: importer.partition(".")[0] in ("postroom", "shop"))
+"""
 TIER = {ROOT / "README.md": (), ROOT / "docs" / "tutorial.md": pytest.mark.medium}
 
 
@@ -106,6 +113,33 @@ def test_the_guide_to_postgresql_runs(page: Path, tmp_path: Path, postgres_serve
     server = {"PGHOST": "127.0.0.1", "PGPORT": str(postgres_server.port), "PGUSER": OWNER}
     try:
         Story(tmp_path, **server).run([*blocks(page), *checks(page)])
+    finally:
+        postgres_server.drop("shop")
+
+
+def with_lazy_imports(page: Path) -> list[Block]:
+    """Returns the page's example, in which every import of its own package at the top of a module is lazy."""
+    example = [*blocks(page), *checks(page)]
+    lazy_example = [structs.replace(block, text=OWN_IMPORT.sub("lazy ", block.text)) for block in example]
+    assert lazy_example != example
+    return lazy_example
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", LAZY_MODES)
+def test_the_guide_to_django_runs_with_lazy_imports(tmp_path: Path, mode: str) -> None:
+    Story(tmp_path, PYTHON_LAZY_IMPORTS=mode).run(with_lazy_imports(HOW_TO / "django.md"))
+
+
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.parametrize("mode", LAZY_MODES)
+@pytest.mark.parametrize("page", [HOW_TO / "fastapi.md", HOW_TO / "flask.md"], ids=name)
+def test_the_guide_runs_with_lazy_imports(page: Path, tmp_path: Path, postgres_server: Postgres, mode: str) -> None:
+    server = {"PGHOST": "127.0.0.1", "PGPORT": str(postgres_server.port), "PGUSER": OWNER}
+    (tmp_path / "sitecustomize.py").write_text(EAGER_LIBRARIES)
+    try:
+        Story(tmp_path, PYTHON_LAZY_IMPORTS=mode, **server).run(with_lazy_imports(page))
     finally:
         postgres_server.drop("shop")
 

@@ -23,6 +23,7 @@ def load(name: str) -> None:
     extensions.install(extension)  # first, because Celery runs Django's checks, which call this function
     try:
         app.loader.import_default_modules()
+        current().lazy_imports.resolve(name)
         app.finalize(auto=True)
         if not extensions.awaits_startup:  # whose signals may still change the settings
             extension.attach()

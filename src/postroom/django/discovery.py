@@ -5,7 +5,7 @@ import logging
 from django.conf import settings
 
 from postroom.errors import PostroomError
-from postroom.extend import import_job_module, is_own_package
+from postroom.extend import current, import_job_module, is_own_package
 
 log = logging.getLogger("postroom")
 
@@ -26,6 +26,11 @@ def import_app_module(name: str) -> bool:
         log.info("skipped %s, which belongs to a library and cannot be imported: %r", name, error)
         return False
     return True
+
+
+def resolve_lazy_imports() -> None:
+    """Imports the project's modules that have been imported lazily so far. Their exceptions pass through."""
+    current().lazy_imports.resolve(settings.SETTINGS_MODULE or "")
 
 
 def is_project_module(name: str) -> bool:

@@ -20,7 +20,7 @@ from postroom.base.system.threads import in_background
 from postroom.base.text.shell import shell_command
 from postroom.extend import Extension, assignments
 
-from .discovery import is_project_module
+from .discovery import is_project_module, resolve_lazy_imports
 from .outbox import is_missing
 from .receivers import receivers_of
 
@@ -91,6 +91,7 @@ class WebOnlyDeclarations(Extension):
         receivers_of_workers = set(_receiving_modules())
         try:
             get_resolver().url_patterns  # noqa: B018 - imports the views
+            resolve_lazy_imports()
         except Exception as error:  # noqa: BLE001 - the URLconf is the application's code
             yield Finding.warning("URLconf", f"it cannot be imported: {first_line(str(error))}", "manage.py check")
             return

@@ -3,8 +3,10 @@
 import os
 import sys
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Final
 
+IN_EVERY_PROJECT: Final = {"postroom", "__main__", "__mp_main__", "manage", "sitecustomize", "usercustomize"}
 _STANDARD_LIBRARY: Final = str(Path(os.__file__).parent)
 
 
@@ -24,6 +26,12 @@ def is_instance(value: object, module: str, *classes: str) -> bool:
     """Returns whether ``value`` has one of these classes of a library, without importing the library."""
     library = imported(module)
     return library is not None and isinstance(value, tuple(getattr(library, name) for name in classes))
+
+
+def is_own_module(module: ModuleType) -> bool:
+    """Returns whether the module has a file or a folder that belongs neither to Python nor to a library."""
+    place = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), "")
+    return bool(place) and not is_library(place)
 
 
 def is_library(path: str) -> bool:

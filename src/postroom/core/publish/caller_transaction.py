@@ -29,6 +29,7 @@ def in_callers_transaction[T](
 ) -> Coroutine[Any, Any, T]:
     """Returns a coroutine that awaits ``start()`` in the caller's transaction, unless ``options`` has
     ``outbox=False`` or a ``connection``. Python uses ``name`` if it warns that nobody has awaited it."""
+    current().lazy_imports.resolve_for_publisher()
     database = current().database
     joins = options.get("outbox", True) and options.get("connection") is None
     start = partial(in_callers_context, start)

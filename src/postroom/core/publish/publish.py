@@ -228,7 +228,10 @@ def _contents(route: Route[Any], payloads: Iterable[Any]) -> Iterable[Content]:
 def refuse_async(name: str, twin: str, connection: Any) -> None:
     """Raises PostroomError if the blocking function ``name`` was called where its async ``twin`` is needed: with an
     async connection, or without a connection on a running event loop. A listener of an async session is exempt,
-    because it can wait without blocking the loop."""
+    because it can wait without blocking the loop.
+
+    Every blocking publish begins here, so this also resolves the lazy imports, which may bind the database."""
+    current().lazy_imports.resolve_for_publisher()
     if connection is None:
         database = current().database
         if database is None or not database.can_wait():
@@ -323,6 +326,7 @@ def send_messages(
     """Sends the messages through the transaction of ``connection`` or of the application's database, or at once if
     there is none or ``outbox`` is false. Raises PostroomError if ``using``, ``outbox`` and ``connection``
     conflict."""
+    current().lazy_imports.resolve_for_publisher()
     _send_messages(queue, messages, delay, outbox=outbox, using=using, connection=connection)
     current().workers.after_enqueue()
 

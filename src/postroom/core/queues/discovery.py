@@ -20,7 +20,7 @@ _created: dict[tuple[ModuleType, str], object] = {}
 
 def load(app: str, calls_factory: bool = True) -> ModuleType:
     """Imports and returns the module ``app``. Also imports its submodules ``queues`` and ``workers``, if they exist,
-    and its ``job_modules``.
+    its ``job_modules``, and the modules of the project that any of these import lazily.
 
     ``app`` may name an object in the module, as ``shop:app`` and ``shop:create_app()`` do. If that is an application
     factory, it is called once, before the submodules are imported.
@@ -51,6 +51,7 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
             import_submodule(name, submodule)
         for job_module in job_modules([name]):
             import_job_module(job_module)
+    current().lazy_imports.resolve(name)
     current().extensions.load_integrations()
     return module
 
@@ -58,6 +59,7 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
 def load_configured() -> None:
     """Imports the application that the settings name, if any, and loads the integrations. A factory is not called,
     because the web server or the test has called it with arguments of its own."""
+    current().lazy_imports.resolve_for_publisher()  # A deferred module may have the setting.
     app = current().configuration.app()
     if app is not None:
         load(app, calls_factory=False)

@@ -2,14 +2,12 @@
 
 import sys
 from pathlib import Path
-from types import ModuleType
 from typing import Final
 
-from postroom.base.system.libraries import is_library
+from postroom.base.system.libraries import IN_EVERY_PROJECT, is_own_module
 from postroom.core.runtime.runtime import current
 
 MAX_PACKAGES: Final = 100
-_IN_EVERY_PROJECT: Final = {"postroom", "__main__", "__mp_main__", "manage", "sitecustomize", "usercustomize"}
 
 
 def packages() -> list[str]:
@@ -19,17 +17,17 @@ def packages() -> list[str]:
     The processes of one project share some of these names, on all machines and across deploys. Two projects usually
     share none.
     """
-    own = {name for name, module in sys.modules.copy().items() if "." not in name and _is_own(module)}
-    names = sorted((current().registry.handler_packages() | own) - _IN_EVERY_PROJECT)
+    own = {name for name, module in sys.modules.copy().items() if "." not in name and is_own_module(module)}
+    names = sorted((current().registry.handler_packages() | own) - IN_EVERY_PROJECT)
     return names if len(names) <= MAX_PACKAGES else []
 
 
 def is_own_package(package: str) -> bool:
     """Returns whether this top-level package or module is imported, and belongs to the application."""
     module = sys.modules.get(package)
-    if module is None or package in _IN_EVERY_PROJECT:
+    if module is None or package in IN_EVERY_PROJECT:
         return False
-    return package in current().registry.handler_packages() or _is_own(module)
+    return package in current().registry.handler_packages() or is_own_module(module)
 
 
 def source_folders(base_dir: str) -> list[str]:
@@ -40,8 +38,3 @@ def source_folders(base_dir: str) -> list[str]:
             file = getattr(module, "__file__", None)
             folders |= {str(Path(file).parent)} if file else set(module.__path__)
     return sorted(folders)
-
-
-def _is_own(module: ModuleType) -> bool:
-    place = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), "")
-    return bool(place) and not is_library(place)

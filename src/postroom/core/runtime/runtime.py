@@ -25,6 +25,7 @@ from .configuration import Configuration
 from .database import ApplicationDatabase, TestRelay
 from .extension import Extension
 from .extensions import Extensions
+from .lazy_imports import LazyImports
 from .registry import Registry
 from .variables import refuse_misspelled
 from .workers import Workers
@@ -66,6 +67,7 @@ class Runtime:
         self.configuration = configuration
         self.registry = registry
         self.extensions = extensions
+        self.lazy_imports = LazyImports(registry.handler_packages, self._knows_broker)
         self.clock = clock
         self.test_relay = test_relay
         self.workers = workers or Workers()
@@ -104,8 +106,7 @@ class Runtime:
     def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
         """Returns the broker, and the seconds that a publish may take. Raises SettingsError, and NotPublished if the
         broker cannot be created in time for these messages."""
-        version = self.configuration.version
-        return self._brokers.get(version) or self._create_broker(version, messages)
+        return self._brokers.get(self.configuration.version) or self._create_broker(messages)
 
     def transactions(self) -> Transactions | None:
         """Returns the broker's ``Transactions``, which publishes inside the application's transactions without an
@@ -154,7 +155,12 @@ class Runtime:
         for cached_broker, _ in list(self._brokers.values()):
             cached_broker.close()
 
-    def _create_broker(self, version: int, messages: Sequence[Message]) -> tuple[Broker, float]:
+    def _knows_broker(self) -> bool:
+        return self.runs_jobs or self.configuration.is_configured()
+
+    def _create_broker(self, messages: Sequence[Message]) -> tuple[Broker, float]:
+        self.lazy_imports.resolve_for_publisher()
+        version = self.configuration.version
         timeout = self.configuration.publish_timeout()
         inherits_test = self.test_relay is None and os.environ.get("POSTROOM_BROKER") == TEST_BROKER
         if inherits_test and self.configuration.settings().broker == TEST_BROKER:

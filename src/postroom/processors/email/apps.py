@@ -1,6 +1,8 @@
+from importlib import import_module
+
 from postroom.processors import config
 
-from . import checks  # noqa: F401 - registers the system check
+import_module(".checks", __package__)  # It registers the system check. An import statement may be lazy.
 
 
 class EmailConfig(config.ProcessorConfig):

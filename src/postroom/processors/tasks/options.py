@@ -142,8 +142,8 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
 def defined_task(path: str) -> PostroomTask | None:
     """Returns the task that an imported module defines under this dotted path, or None."""
     module, _, name = path.rpartition(".")
-    task = getattr(sys.modules.get(module), name, None)
-    # ``isinstance`` would evaluate the module's lazy objects.
+    # ``getattr`` would resolve the module's lazy imports, and ``isinstance`` would evaluate its lazy objects.
+    task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     if task is not None and issubclass(type(task), PostroomTask) and task.module_path == path:
         return cast(PostroomTask, task)
     return None
