@@ -140,6 +140,7 @@ STATES: Final = {
         "Deploys keep interrupting a job.", INTERRUPTED, checks="worker", sources=("metrics",)
     ),
     CheckState.DISK_FULL: StateRow("The disk is nearly full."),
+    CheckState.FILE_IN_RELEASE: StateRow("The next release will leave the waiting jobs behind."),
     CheckState.OPEN_TRANSACTION: StateRow("A transaction has been left open.", confirmations=2),
     CheckState.NO_WRITES: StateRow("The broker refuses writes."),
     CheckState.HARMFUL_POLICY: StateRow("A RabbitMQ policy or limit puts jobs at risk."),

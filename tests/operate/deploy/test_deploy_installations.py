@@ -73,6 +73,32 @@ def test_a_new_release_folder_takes_over(server: Server, first: str, second: str
     assert server.running_folder() == second
 
 
+@pytest.mark.parametrize("output", ["systemd", "supervisor", "cron"])
+def test_the_default_file_in_a_release_is_refused(server: Server, output: str) -> None:
+    project = server.project("releases/1")
+    del project.environment["POSTROOM_BROKER"]
+    refused = project.command("deploy", output, "--user=app")
+    assert (refused.status, refused.out) == (1, "")
+    assert f"move postroom.db* to a lasting folder such as {server.folder}/shared," in refused.err
+
+
+def test_a_release_may_link_to_a_lasting_file(server: Server) -> None:
+    project = server.project("releases/1")
+    del project.environment["POSTROOM_BROKER"]
+    (project.folder / "postroom.db").symlink_to(server.folder / "postroom.db")
+    project.ok("deploy", "systemd", "--user=app")
+
+
+def test_a_worker_runs_on_a_file_in_a_release_and_reports_it(server: Server) -> None:
+    project = server.project("releases/1", broker="releases/1/postroom")
+    project.ok("publish", project.invites, '{"email": "ada@example.com", "team": 1}')
+    worker = project.command("worker", "--until-empty")
+    assert worker.status == 0
+    assert project.empty(project.invites)
+    assert "warning The next release will leave the waiting jobs behind." in worker.err
+    assert "[file-in-release]" in project.command("check").out
+
+
 def test_a_project_that_has_moved_takes_over(server: Server) -> None:
     server.install(server.project("old"))
     shutil.rmtree(server.folder / "old")

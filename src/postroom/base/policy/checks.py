@@ -93,6 +93,7 @@ class CheckState(enum.StrEnum):
     MEMORY_GROWS = "memory-grows"
     CUT_OFF = "cut-off"
     DISK_FULL = "disk-full"
+    FILE_IN_RELEASE = "file-in-release"
     OPEN_TRANSACTION = "open-transaction"
     NO_WRITES = "no-writes"
     HARMFUL_POLICY = "harmful-policy"

@@ -19,6 +19,7 @@ from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.child_processes import SIGHUP_IGNORED_MESSAGE, ignores_sighup
 from postroom.base.system.endpoint import serve
+from postroom.base.system.release_folder import describe_file_in_release
 from postroom.base.system.source_watcher import SourceWatcher
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
@@ -200,6 +201,8 @@ class Consumer:
                 f"{self._broker.url} lives in one process, so nothing enqueued elsewhere would arrive here: "
                 "use sqlite:///…, postgresql://… or amqp://…, or --in-process. In a test, call drain() instead"
             )
+        if description := describe_file_in_release(self._broker.file):
+            log.warning("%s", description)
         self._options = options
         self._executors = executors
         self._stop = stop

@@ -4,6 +4,8 @@ from importlib import import_module
 
 from msgspec import structs
 
+from postroom.base.system.release_folder import describe_file_in_release
+from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, SettingsError
 
 from .env_file import read as read_env_file
@@ -18,7 +20,10 @@ def deployment_files(
 ) -> tuple[str, str]:
     """Returns the files for ``program``, which is the name of a module of this package, and a warning or "".
     ``image`` and ``namespace`` are only for Kubernetes. Raises SettingsError if the files would replace those of
-    another installation, or if their services would have other settings than this process."""
+    another installation, if their services would have other settings than this process, or if the next release would
+    leave the jobs behind."""
+    if program != "kubernetes" and (description := describe_file_in_release(broker().file)):
+        raise SettingsError(f"the broker's file must be outside the release folders. {description}")
     from_file = read_env_file(env_file) if env_file else {}
     # Nagios only reads the results of cron.
     difference = None if program == "nagios" else find_difference(plan, app, from_file)

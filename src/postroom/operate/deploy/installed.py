@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.system.release_folder import RELEASE_NAME
 from postroom.base.url import masked
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import SettingsError
@@ -23,7 +24,6 @@ CRON_FILE: Final = "/etc/cron.d/{}"
 
 _WORKING_DIRECTORY: Final = re.compile(r"^(?:WorkingDirectory|directory)=(.*)|^\* .*? cd '?(.*?)'? && ", re.MULTILINE)
 _INSTALLATION: Final = re.compile(r"^[#;] Installation: (.*)", re.MULTILINE)
-_VERSION: Final = r"[^/]*\d[^/]*"  # the name of a release's folder, such as a date, a version or a commit
 
 
 class Installation(msgspec.Struct, omit_defaults=True):
@@ -59,11 +59,11 @@ def _is_same(plan: DeploymentPlan, installed: Installation, folder: str) -> bool
     if _both_differ(own.environment, installed.environment):
         return False
     if own.digest == installed.digest:
-        release = _VERSION
+        release = RELEASE_NAME
     elif _both_differ(own.env_file, installed.env_file):
         return False
     else:
-        release = f"(?<=/releases/){_VERSION}"
+        release = f"(?<=/releases/){RELEASE_NAME}"
     return re.sub(release, "*", os.path.realpath(folder)) == re.sub(release, "*", os.path.realpath(plan.directory))
 
 

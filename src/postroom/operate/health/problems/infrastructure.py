@@ -14,6 +14,7 @@ from postroom.base.formatting import describe_duration
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.problem import Problem
+from postroom.base.system.release_folder import describe_file_in_release
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.postgresql import open_transactions
@@ -49,6 +50,9 @@ def find_infrastructure_problems(broker: Broker, reports: Iterable[ConsumerRepor
     with suppress(BrokerError):
         hazards += _as_problems(broker.describe_held_back())
         hazards += _find_foreign_queues(broker)
+    if description := describe_file_in_release(broker.file):
+        remedy = f"postroom help {CheckState.FILE_IN_RELEASE}"
+        hazards.append(Problem(Level.WARNING, CheckState.FILE_IN_RELEASE, "broker's file", description, remedy))
     for report in reports:
         hazards += [low_disk(disk, "a worker") for disk in report.disks]
     hazards += _find_database_problems()
