@@ -108,11 +108,31 @@ def test_the_folder_for_bytecode_is_no_setting(shop: Project, tmp_path: Path) ->
 def test_the_env_file_must_agree_with_the_command(shop: Project) -> None:
     words = ("systemd", "--env-file=shop.env")
     assert_refused(shop, "shop.env, which cannot be read", *words)
-    for line in ("", f"export SHOP_MAIL_URL={URL}", f"SHOP_MAIL_URL={URL}.org"):
+    for line in ("", f"SHOP_MAIL_URL={URL}.org"):
         (shop.folder / "shop.env").write_text(line)
         assert_refused(shop, "differ in SHOP_MAIL_URL. ", *words)
     del shop.environment["SHOP_MAIL_URL"]
     assert_refused(shop, "differ in SHOP_MAIL_URL. ", *words)
+
+
+@pytest.mark.parametrize("output", ["systemd", "supervisor", "cron", "prometheus", "kubernetes"])
+def test_a_line_that_only_a_shell_understands_is_refused(shop: Project, output: str) -> None:
+    (shop.folder / "shop.env").write_text(f"SHOP_MAIL_URL={URL}\nexport KEY=hunter2\n")
+    assert_refused(shop, "read shop.env differently. Line 2 begins with 'export'", output, "--env-file=shop.env")
+
+
+def test_a_byte_order_mark_is_refused_only_where_systemd_reads_the_file(shop: Project) -> None:
+    (shop.folder / "shop.env").write_text(f"\ufeffSHOP_MAIL_URL={URL}\r\n")
+    shop.ok("deploy", "cron", "--env-file=shop.env")
+    for output in ("systemd", "prometheus"):
+        assert_refused(shop, "Line 1 (SHOP_MAIL_URL) follows a byte-order mark", output, "--env-file=shop.env")
+
+
+def test_a_shell_that_has_kept_windows_line_ends_is_named_as_the_cause(shop: Project) -> None:
+    (shop.folder / "shop.env").write_text(f"SHOP_MAIL_URL={URL}\r\n")
+    shop.ok("deploy", "systemd", "--env-file=shop.env")
+    shop.environment["SHOP_MAIL_URL"] += "\r"
+    assert_refused(shop, "A shell misreads this file's Windows line ends", "systemd", "--env-file=shop.env")
 
 
 def test_every_unit_requires_the_env_file_and_holds_no_secret(shop: Project) -> None:
@@ -126,7 +146,7 @@ def test_every_unit_requires_the_env_file_and_holds_no_secret(shop: Project) -> 
 
 
 def test_a_worker_under_supervisord_gets_the_variables(shop: Project, supervisor: None) -> None:
-    (shop.folder / "shop.env").write_text(f"SHOP_MAIL_URL={URL}\n")
+    (shop.folder / "shop.env").write_text(f"\ufeffSHOP_MAIL_URL={URL}\r\n")
     printed = shop.ok("deploy", "supervisor", "--env-file=shop.env")
     (shop.folder / "seen").unlink()
     with Supervisord(printed) as supervisord:
@@ -136,7 +156,7 @@ def test_a_worker_under_supervisord_gets_the_variables(shop: Project, supervisor
 
 def test_cron_gets_the_variables_as_systemd_would_read_them(shop: Project) -> None:
     shop.environment["SHOP_MAIL_URL"] = value = 'a "b" $c\n#d'
-    (shop.folder / "shop.env").write_text('SHOP_MAIL_URL = "a \\"b\\" \\$c\n#d"\n#SHOP_MAIL_URL=old\n')
+    (shop.folder / "shop.env").write_text('SHOP_MAIL_URL="a \\"b\\" \\$c\n#d"\n#SHOP_MAIL_URL=old\n')
     printed = shop.ok("deploy", "cron", "--env-file=shop.env").replace("/var/lib/postroom-shop", str(shop.folder))
     (shop.folder / "seen").unlink()
     variables = dict(re.findall(r'^(\w+)="(.*)"$', printed, re.MULTILINE))

@@ -1,6 +1,7 @@
 """Chooses the module that writes the files for a program."""
 
 from importlib import import_module
+from typing import Final
 
 from msgspec import structs
 
@@ -8,11 +9,15 @@ from postroom.base.system.release_folder import describe_file_in_release
 from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, SettingsError
 
-from .env_file import read as read_env_file
+from .env_file import EnvFile
+from .env_file_check import refuse_ambiguous_lines
 from .installed import refuse_to_replace
 from .plan import DeploymentPlan, through_release_link
 from .restart import restart_warning
 from .variables import find_difference
+
+READ_BY_SYSTEMD: Final = ("systemd", "prometheus")
+"""The outputs that pass ``--env-file`` to systemd."""
 
 
 def deployment_files(
@@ -24,7 +29,11 @@ def deployment_files(
     leave the jobs behind."""
     if program != "kubernetes" and (description := describe_file_in_release(broker().file)):
         raise SettingsError(f"the broker's file must be outside the release folders. {description}")
-    from_file = read_env_file(env_file) if env_file else {}
+    file = EnvFile(env_file) if env_file else None
+    from_file = {}
+    if file is not None:
+        refuse_ambiguous_lines(file, is_for_systemd=program in READ_BY_SYSTEMD)
+        from_file = file.variables
     # Nagios only reads the results of cron.
     difference = None if program == "nagios" else find_difference(plan, app, from_file)
     if program == "kubernetes" and (difference is None or difference.variables or from_file):
@@ -33,7 +42,7 @@ def deployment_files(
         required = [*from_file, *(difference.variables if difference else ())]
         return kubernetes.render(plan, image, namespace, required), ""
     if difference is not None:
-        raise SettingsError(difference.refusal(env_file))
+        raise SettingsError(difference.refusal(file))
     plan = through_release_link(plan)
     if plan.group is not None:  # Its files must not replace the application's other files on the same server.
         plan = structs.replace(plan, name=f"{plan.name}-{plan.group}", application_name=plan.name)

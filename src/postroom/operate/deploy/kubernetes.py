@@ -126,6 +126,7 @@ class ManifestRenderer:
 # That also deletes the Deployments, Services and scalers with these labels that are no longer printed.
 # The image needs `python` on its PATH, and the project as its working directory. The scalers need KEDA.
 # First create the Secret {self.name}. Its keys become environment variables, so add your application's too.
+# Give it the values without their quotes, which kubectl's --from-env-file would keep.
 {key_lines}"""
 
     def render_consumer(self, name: str, queues: list[str]) -> list[str]:

@@ -20,6 +20,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import SettingsError
 
 from . import snapshot
+from .env_file import EnvFile
 from .plan import DeploymentPlan
 from .snapshot import Snapshot, digest
 
@@ -43,7 +44,7 @@ class Difference(NamedTuple):
     variables: list[str]
     settings: list[str]
 
-    def refusal(self, env_file: str | None) -> str:
+    def refusal(self, env_file: EnvFile | None) -> str:
         names = ", ".join(self.variables) or "some environment variables"
         effect = "could not import the application"
         if self.settings:
@@ -55,9 +56,15 @@ class Difference(NamedTuple):
                 f"the services {effect}, because they would lack {names}. Write the application's variables into a"
                 " file, as lines NAME=value, and add --env-file PATH"
             )
+        remedy = "Give the file a line NAME=value for each, and run this command with the same values"
+        if env_file.has_byte_order_mark or env_file.has_carriage_returns:
+            remedy += (
+                ". A shell misreads this file's Windows line ends or byte-order mark, so save it without them"
+                " before you load it"
+            )
         return (
-            f"the services {effect}, because {env_file} and this command's environment differ in {names}. Give the"
-            " file a line NAME=value for each, without 'export', and run this command with the same values"
+            f"the services {effect}, because {env_file.path} and this command's environment differ in {names}."
+            f" {remedy}"
         )
 
 
