@@ -111,13 +111,17 @@ class Postgres(DatabaseServer):
             ((value,),) = connection.execute(query).fetchall()
         return value
 
-    def dump(self, database: str) -> bytes:
+    def dump(self, database: str, *options: str) -> bytes:
         """Returns the output of ``pg_dump`` for a database."""
-        return self._run_client("pg_dump", self.address(database))
+        return self._run_client("pg_dump", *options, self.address(database))
 
     def restore(self, database: str, dump: bytes) -> None:
         """Creates a database from a dump."""
         self.create(database)
+        self.load(database, dump)
+
+    def load(self, database: str, dump: bytes) -> None:
+        """Runs a dump, or a part of one, in an existing database."""
         self._run_client("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", self.address(database), stdin=dump)
 
     def restart_sequences(self, database: str, *, after_rows: bool) -> None:

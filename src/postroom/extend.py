@@ -53,8 +53,7 @@ To connect an ORM
     Implement ``ApplicationDatabase``, with its ``InboxStore``, ``AsyncBridge`` and ``UncommittedPublish``. A
     ``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that
     for a connection. Each outbox is an ``OutboxSource`` that opens an ``OutboxDatabase``: see ``relayed_sources``.
-    ``check_origin`` holds back what a copied database has inherited. Before a lookup, ``publish_unrelayed`` lets it
-    see what a test has enqueued.
+    Before a lookup, ``publish_unrelayed`` lets it see what a test has enqueued.
     ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
     ``StatementWatch`` let a time limit cancel a statement.
 To work in batches
@@ -152,7 +151,7 @@ lazy from postroom.core.queues.roles import has_flows, owning_queue, role_of
 lazy from postroom.core.queues.specification import Specification
 lazy from postroom.core.relay.background_relay import relay_of_process
 lazy from postroom.core.relay.operations import QueueOperation
-lazy from postroom.core.relay.sources import OutboxSource, check_origin, publish_unrelayed, relayed_sources
+lazy from postroom.core.relay.sources import OutboxSource, publish_unrelayed, relayed_sources
 lazy from postroom.core.relay.stray_calls import forward_events, unserved_queues
 lazy from postroom.core.runtime.attempt import (
     Attempt,

@@ -91,7 +91,7 @@ STATES: Final = {
         "A worker is connected, but cannot run jobs.", QUEUE_WORKERS, checks="consumers worker"
     ),
     CheckState.OTHER_PROJECT: StateRow("A queue belongs to another project."),
-    CheckState.HELD_BACK: StateRow("Jobs from the original of this database are held back."),
+    CheckState.HELD_BACK: StateRow("This database is a copy, so its jobs are held back."),
     CheckState.NO_ANSWER: StateRow("A worker is not responding.", QUEUE_WORKERS, checks="worker"),
     CheckState.NO_FIGURES: StateRow("The broker has no statistics for the queue.", checks="consumers queues worker"),
     CheckState.NO_BROKER: StateRow("The broker is unreachable."),

@@ -40,8 +40,8 @@ def connect(
 
     ``secrets`` is the file with the password, and ``management`` the URL of RabbitMQ's management API.
     ``current_url`` is called for newer credentials when PostgreSQL refuses those of ``url``. ``program`` names this
-    process to the server. With ``has_database``, errors suggest the application's database as the broker. PostgreSQL
-    holds back what was stored in another ``environment``."""
+    process to the server. With ``has_database``, errors suggest the application's database as the broker.
+    A PostgreSQL database of another ``environment`` is a copy."""
     kind = _kind_of(url, has_database=has_database)
     if kind == "sqlite":
         from .sqlite.broker import SQLiteBroker

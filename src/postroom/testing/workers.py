@@ -28,7 +28,7 @@ class InlineWorkers(Workers):
     been committed. Whoever publishes a job sets ``has_new_jobs``."""
 
     streams_output = False
-    records_namespace = False
+    checks_database = False
 
     def __init__(
         self, *, drain: Callable[[], object], drain_eagerly: Callable[[], object], commit: Callable[[], None]

@@ -1,6 +1,7 @@
 """A copy of a PostgreSQL database holds back the work of its original."""
 
 import copy
+import re
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -36,6 +37,10 @@ def note(what: str) -> None:
 
 @job
 def charge(what: str) -> None:
+    note(what)
+
+@job(order_by="account")
+def book(account: int, what: str) -> None:
     note(what)
 
 @flow("sales")
@@ -113,24 +118,33 @@ def new_site(local: Project, postgres_server: Postgres) -> Iterator[NewSite]:
         postgres_server.drop(name)
 
 
-def test_a_copy_runs_only_new_jobs_until_the_others_are_adopted(new_site: NewSite) -> None:
+def wait_for_advice(worker: Process) -> None:
+    eventually(lambda: "postroom adopt --discard" in worker.written()[1], worker)
+
+
+@pytest.mark.medium
+def test_a_copy_starts_nothing_until_it_is_adopted_and_then_keeps_the_order(new_site: NewSite) -> None:
     production = new_site()
-    production.python('charge.enqueue("old"); charge.with_options(delay=0.1).enqueue("delayed")')
+    production.python('book.enqueue(1, "deposit")')
+    production.python('charge.with_options(job_id="trial", delay=0.1).enqueue("replaced")')
     staging = new_site(copy_of=production)
-    staging.python(IN_TRANSACTION.format("new"))
+    staging.python('book.enqueue(1, "withdrawal")')
+    staging.python('charge.with_options(job_id="trial", replace=True).enqueue("replacement")')
     result = staging.project.command("worker", "--until-empty")
-    assert staging.ran() == {"new"}
-    assert f"from the database {production.database} are held back" in result.err
-    assert "postroom adopt --discard" in result.err
+    assert result.status == 1
+    assert f"a copy with work of the database {production.database}" in result.err
     check = staging.project.command("check")
     assert check.status == 2
     assert "[held-back]" in check.out
     assert "postroom adopt" in check.out
-    assert staging.project.ok("adopt") == "adopted delayed jobs: 1, waiting jobs: 1\n"
-    staging.run_until("old", "delayed")
+    with staging.worker() as worker:
+        wait_for_advice(worker)
+        assert staging.ran() == set()
+        assert staging.project.ok("adopt") == "adopted waiting jobs: 3\n"
+        eventually(lambda: staging.ran() >= {"withdrawal", "replacement"}, worker)
+    assert [line for line in staging.log.read_text().split() if line != "replacement"] == ["deposit", "withdrawal"]
     assert staging.project.ok("adopt") == "nothing is held back\n"
     assert "[held-back]" not in staging.project.command("check").out
-    assert production.project.broker_figures("charge").ready >= 1
 
 
 @pytest.mark.slow
@@ -142,34 +156,33 @@ def test_flows_and_schedules_are_held_back(new_site: NewSite, postgres_server: P
     production.run_until("first step", "old schedule")
     staging = new_site(copy_of=production)
     staging.python('notify_flow(sell, "sale", "paid")')
-    staging.python('schedules.set("own", charge, {"what": "new schedule"}, every="2s")')
-    staging.run_until("new schedule")
-    assert staging.ran() == {"new schedule"}
-    if adopts:
-        staging.project.ok("adopt")
-        staging.run_until("second step", "old schedule")
-        assert "first step" not in staging.ran()
-    else:
-        assert "flows: 1, schedules: 1" in staging.project.ok("adopt", "--discard")
-        staging.python('assert schedules.get("monthly") is None and schedules.get("own") is not None')
-        query = "SELECT count(*) FROM postroom.results WHERE event = 'sale'"
-        assert postgres_server.value(query, staging.database) == 0
+    with staging.worker() as worker:
+        wait_for_advice(worker)
+        if adopts:
+            staging.project.ok("adopt")
+            eventually(lambda: staging.ran() == {"second step", "old schedule"}, worker)
+            return
+        assert re.fullmatch(
+            r"discarding .*flows: 1, schedules: 1.*\ndiscarded\n", staging.project.ok("adopt", "--discard")
+        )
+        staging.python('assert schedules.get("monthly") is None; book.enqueue(1, "new")')
+        eventually(lambda: staging.ran() == {"new"}, worker)
+    assert postgres_server.value("SELECT count(*) FROM postroom.results WHERE event = 'sale'", staging.database) == 0
 
 
 @pytest.mark.slow
 def test_the_outbox_of_a_copy_is_held_back(new_site: NewSite, tmp_path: Path) -> None:
     production = new_site(broker=f"sqlite:///{tmp_path}/production.db")
     production.project.ok("relay", "--create-tables")
-    production.python(IN_TRANSACTION.format("outbox"))
+    production.python(IN_TRANSACTION.format("old"))
     staging = new_site(copy_of=production, broker=f"sqlite:///{tmp_path}/staging.db")
+    staging.python(IN_TRANSACTION.format("new"))
     with staging.worker() as worker:
-        eventually(lambda: "are held back" in worker.written()[1], worker)
-        staging.python(IN_TRANSACTION.format("new"))
-        eventually(staging.ran, worker)
-    assert "[held-back]" in staging.project.command("check").out
-    assert staging.ran() == {"new"}
-    assert staging.project.ok("adopt") == "adopted jobs in the outbox: 1\n"
-    staging.run_until("outbox")
+        wait_for_advice(worker)
+        assert "[held-back]" in staging.project.command("check").out
+        assert staging.ran() == set()
+        assert staging.project.ok("adopt") == "adopted jobs in the outbox: 2\n"
+        eventually(lambda: staging.ran() == {"old", "new"}, worker)
 
 
 @pytest.mark.slow
@@ -177,13 +190,30 @@ def test_the_setting_environment_reveals_a_clone_with_the_same_name(new_site: Ne
     unnamed = new_site()
     unnamed.python('charge.enqueue("before the setting")')
     production = new_site(database=unnamed.database, POSTROOM_ENVIRONMENT="production")
-    assert "held back" not in production.run_until("before the setting")
+    assert "adopt" not in production.run_until("before the setting")
     unnamed.python('charge.enqueue("old")')
     clone = new_site(database=unnamed.database, POSTROOM_ENVIRONMENT="staging")
+    assert "work of the environment production" in clone.project.command("worker", "--until-empty").err
+    assert clone.project.ok("adopt", "--discard") == "discarding waiting jobs: 1\ndiscarded\n"
     clone.python('charge.enqueue("new")')
-    assert "from the environment production are held back" in clone.run_until("new")
+    clone.run_until("new")
     assert clone.ran() == {"new"}
-    assert clone.project.ok("adopt", "--discard") == "discarded waiting jobs: 1\n"
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("has_work", [True, False])
+def test_looking_changes_nothing(new_site: NewSite, postgres_server: Postgres, has_work: bool) -> None:
+    production = new_site(POSTROOM_ENVIRONMENT="production")
+    production.python('charge.enqueue("old")')
+    if not has_work:
+        postgres_server.execute("DELETE FROM postroom.events", production.database)
+    query = "SELECT array_agg(results::text) FROM postroom.results"
+    before = postgres_server.value(query, production.database)
+    laptop = new_site(database=production.database, POSTROOM_ENVIRONMENT="development")
+    for command in (["queues"], ["check"], ["search", "old"], ["schedule"], ["doctor"]):
+        laptop.project.command(*command)
+    assert postgres_server.value(query, production.database) == before
+    assert production.project.broker_figures("charge").ready == has_work
 
 
 @pytest.mark.slow
@@ -194,9 +224,27 @@ def test_another_environment_cannot_disturb_running_workers(new_site: NewSite) -
         eventually(lambda: "first" in production.ran(), worker)
         laptop = new_site(database=production.database, POSTROOM_ENVIRONMENT="development")
         with laptop.worker() as refused:
-            eventually(lambda: "workers of the environment production use" in refused.written()[1], worker)
+            eventually(lambda: "Workers of the environment production use" in refused.written()[1], worker)
+        assert laptop.project.command("adopt", "--discard").status == 1
         assert production.project.broker_figures("charge").delayed == 1
         assert "[held-back]" not in production.project.command("check").out
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "write", ['charge.enqueue("new")', IN_TRANSACTION.format("new")], ids=["alone", "transaction"]
+)
+def test_the_first_write_adopts_a_copy_with_only_dead_letters(
+    new_site: NewSite, postgres_server: Postgres, write: str
+) -> None:
+    production = new_site()
+    production.python('charge.enqueue("old")')
+    bury = "INSERT INTO postroom.dead (published, queue, id, body) SELECT published, lane, id, body FROM gone"
+    postgres_server.execute(f"WITH gone AS (DELETE FROM postroom.events RETURNING *) {bury}", production.database)
+    staging = new_site(copy_of=production)
+    staging.python(write)
+    staging.project.command("worker", "--until-empty")
+    assert staging.ran() == {"new"}
 
 
 @pytest.mark.medium
@@ -206,7 +254,26 @@ def test_a_restore_in_place_needs_no_step(new_site: NewSite, postgres_server: Po
     backup = postgres_server.dump(production.database)
     postgres_server.drop(production.database)
     postgres_server.restore(production.database, backup)
-    assert "held back" not in production.run_until("old")
+    assert "adopt" not in production.run_until("old")
+
+
+@pytest.mark.slow
+def test_a_restore_that_is_under_way_is_a_copy(new_site: NewSite, postgres_server: Postgres) -> None:
+    production = new_site()
+    production.python('charge.enqueue("old")')
+    staging = new_site()
+
+    def restore(section: str) -> None:
+        postgres_server.load(staging.database, postgres_server.dump(production.database, f"--section={section}"))
+
+    restore("pre-data")
+    with staging.worker() as worker:
+        eventually(lambda: "is being restored" in worker.written()[1], worker)
+        restore("data")
+        restore("post-data")
+        wait_for_advice(worker)
+    assert staging.ran() == set()
+    assert staging.project.ok("adopt") == "adopted waiting jobs: 1\n"
 
 
 @pytest.mark.medium
@@ -215,16 +282,32 @@ def test_tables_without_an_origin_are_the_original(new_site: NewSite, postgres_s
     production = new_site()
     production.python('charge.enqueue("old")')
     postgres_server.execute("DELETE FROM postroom.results", production.database)
-    assert "held back" not in production.run_until("old")
+    assert "adopt" not in production.run_until("old")
+
+
+SET_ASIDE_BY_0_11 = """
+WITH taken AS (DELETE FROM postroom.events RETURNING *)
+INSERT INTO postroom.results (queue, event, step, item, state, source, body, at)
+SELECT 'held-back.stream', 'waiting jobs', '2026-12-01', row_number() OVER (), 2, '',
+    convert_to(to_json(taken)::text, 'UTF8'), 0 FROM taken
+"""
 
 
 @pytest.mark.medium
-def test_erase_says_that_it_cannot_search_what_is_held_back(new_site: NewSite) -> None:
-    production = new_site()
-    production.python('charge.enqueue("ada@example.com")')
-    result = new_site(copy_of=production).project.command("erase", "ada@example.com", "--yes")
-    assert result.status == 1
-    assert "postroom adopt" in result.out + result.err
+@pytest.mark.parametrize("adopts", [True, False])
+def test_what_release_0_11_has_set_aside_is_released(
+    new_site: NewSite, postgres_server: Postgres, adopts: bool
+) -> None:
+    site = new_site()
+    site.python('charge.enqueue("old")')
+    postgres_server.execute(SET_ASIDE_BY_0_11, site.database)
+    site.python('charge.enqueue("new")')
+    assert "[held-back]" in site.project.command("check").out
+    erasure = site.project.command("erase", "old", "--yes")
+    assert (erasure.status, "postroom adopt" in erasure.out + erasure.err) == (1, True)
+    assert "waiting jobs: 1" in site.project.ok("adopt", *([] if adopts else ["--discard"]))
+    site.project.command("worker", "--until-empty")
+    assert site.ran() == ({"old", "new"} if adopts else {"new"})
 
 
 WITH_SQLALCHEMY = """
@@ -255,9 +338,10 @@ def test_schedules_in_the_applications_database_are_held_back(
     production.run_until("old schedule")
     staging = new_site(copy_of=production, broker=rabbit_node.add_vhost(f"staging-{is_first_namespace}"))
     with staging.worker() as worker:
-        eventually(lambda: "are held back" in worker.written()[1], worker)
-        staging.python('schedules.set("own", charge, {"what": "new schedule"}, every="2s")')
-        eventually(lambda: "new schedule" in staging.ran(), worker)
-        assert staging.ran() == {"new schedule"}
+        wait_for_advice(worker)
+        staging.python('sell.enqueue(); charge.enqueue("direct")')
+        eventually(lambda: "this flow is held back" in worker.written()[1], worker)
+        eventually(staging.ran, worker)
+        assert staging.ran() == {"direct"}
         assert staging.project.ok("adopt") == "adopted schedules: 1\n"
-        eventually(lambda: "old schedule" in staging.ran(), worker)
+        eventually(lambda: staging.ran() >= {"old schedule", "first step"}, worker)

@@ -8,7 +8,8 @@ from msgspec import Struct
 
 from postroom.errors import PostroomError
 
-from .origin import record_origin
+from .origin import HeldBack, record_origin
+from .restores import BEING_RESTORED, RESTORE_IS_CONNECTED
 from .tables import COLUMNS, INDEXES, RESULTS, TABLES
 
 SUPPORTED = "PostgreSQL (psycopg, psycopg2), MariaDB or MySQL (mysqlclient, PyMySQL, mariadb) and SQLite (sqlite3)"
@@ -90,6 +91,8 @@ class Dialect(Struct, frozen=True):
             execute(_LOCK)
             # Another process may have created them. Even CREATE INDEX IF NOT EXISTS waits for a table's writers.
             tables = self.missing_tables(execute)
+            if tables and execute(RESTORE_IS_CONNECTED):
+                raise HeldBack(BEING_RESTORED)
         for statement in self.create_statements(tables):
             execute(statement)
         if RESULTS in tables and self.vendor == "postgresql":

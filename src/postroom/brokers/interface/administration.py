@@ -3,11 +3,13 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol
+lazy from contextlib import AbstractContextManager
 
 from postroom.base.wire.headers import SUPERSEDES
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
 from postroom.errors import BrokerError
+lazy from postroom.base.databases.origin import Execute, Store
 
 DeletedCallback = Callable[[list[Message]], bool]
 """Receives events that were deleted, and returns whether it wants further ones. The list may be empty. It must not
@@ -113,10 +115,13 @@ class Administration(ABC):
     def resume(self, queue: str) -> None:
         self.set_paused(queue, paused=False)
 
-    def release_held_back(self, *, discard: bool) -> dict[str, int]:
-        """Adopts or discards what is held back because the broker's database is a copy, and returns the number of
-        each kind of work. Raises BrokerError."""
-        return {}
+    store: Store | None = None
+    """The broker's tables, if it is a database that may be a copy."""
+
+    def executing(self, *, changes: bool = False) -> AbstractContextManager[Execute]:
+        """Returns a context manager for a function that runs the statements of ``store``. With ``changes``, they may
+        write, and take any time. Raises BrokerError."""
+        raise NotImplementedError
 
     @abstractmethod
     def move_out(self, queue: str, receive: MoveCallback) -> None:

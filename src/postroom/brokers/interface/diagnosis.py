@@ -23,11 +23,6 @@ class Diagnosis(ABC):
         no event. Raises BrokerError if the broker is unavailable."""
         return []
 
-    def describe_held_back(self) -> str:
-        """Says what is held back because the broker's database is a copy, or returns an empty string. Raises
-        BrokerError."""
-        return ""
-
     def unchecked_hazards(self) -> list[str]:
         """Returns a sentence for each check that the broker has refused in the latest call of ``hazards``."""
         return []

@@ -42,8 +42,9 @@ from .transactions import PostgreSQLTransactions
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
 
+    from postroom.base.databases.origin import Execute
     from postroom.base.finding import Finding
-    from postroom.base.problem import Problem
+from postroom.base.problem import Problem
 
 PURGE_BATCH_SIZE: Final = 5000
 
@@ -53,6 +54,7 @@ class PostgreSQLBroker(TableBroker):
     above 10,000 are estimates."""
 
     statements = sql.STATEMENTS
+    store = STORE
     _publisher: PostgreSQLPublisher
 
     def __init__(
@@ -107,14 +109,12 @@ class PostgreSQLBroker(TableBroker):
         with faults.as_broker_error(self._server):
             return diagnose.hazards(self._link)
 
-    def describe_held_back(self) -> str:
-        return STORE.describe_held_back(self._rows)
-
-    def release_held_back(self, *, discard: bool) -> dict[str, int]:
-        with self._separate_connection() as connection:
-            counts = STORE.release(connection.execute, discard=discard)
-            connection.notify("")
-        return counts
+    @contextmanager
+    def executing(self, *, changes: bool = False) -> Iterator[Execute]:
+        with self._separate_connection() if changes else self._use() as connection:
+            yield connection.execute
+            if changes:
+                connection.notify("")
 
     def risks(self) -> Iterator[tuple[str, Finding]]:
         from . import diagnose

@@ -6,7 +6,6 @@ import time
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
 
 import psycopg
 
@@ -14,10 +13,6 @@ from postroom.base.system.threads import new_lock
 
 from . import epoch, notifications, schema
 from .connection import PostgreSQLConnection, Server
-from .origin import STORE
-
-HOLD_BACK_TIMEOUT: Final = 900.0
-"""Seconds for checking the database's origin. That takes long only once, in a copy with millions of jobs."""
 
 
 class Link:
@@ -55,9 +50,6 @@ class Link:
 
     def _prepare(self, connection: PostgreSQLConnection) -> None:
         schema.prepare(connection)
-        connection.give_up_at(time.monotonic() + HOLD_BACK_TIMEOUT)
-        connection.execute(STORE.check(self.server.environment))
-        connection.give_up_at(time.monotonic() + self.timeout)
         epoch.ensure(connection)
 
     @contextmanager

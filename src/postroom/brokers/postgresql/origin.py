@@ -1,20 +1,20 @@
-"""The work in the broker's schema that a copy of the database holds back. See ``base.databases.origin``."""
+"""The unfinished work in the broker's schema. See ``base.databases.origin``."""
 
 from typing import Final
 
-from postroom.base.databases.origin import Store, removed_rows, work_in_results
+from postroom.base.databases.origin import Store, Work, work_in_results
 
 from .liveness import LIVE
 
 STORE: Final = Store(
+    vendor="postgresql",
     results="postroom.results",
     work=(
-        removed_rows("waiting jobs", "postroom.events", "published, lane, id, headers, body", "seq"),
-        removed_rows("delayed jobs", "postroom.delayed", "due, published, lane, id, headers, body", "seq"),
-        removed_rows("dead letters", "postroom.dead", "published, queue, id, headers, body", "seq"),
-        *work_in_results("postroom.results"),
+        Work("waiting jobs", "postroom.events"),
+        Work("delayed jobs", "postroom.delayed"),
+        *work_in_results("postgresql", "postroom.results"),
     ),
-    in_use=f"EXISTS ({LIVE})",
+    in_use=LIVE,
     # The next epoch then discards the sessions, claims and positions, as it does after a crash.
-    reset="DELETE FROM postroom.lines; DELETE FROM postroom.epoch;",
+    reset=("DELETE FROM postroom.lines", "DELETE FROM postroom.epoch"),
 )

@@ -21,6 +21,7 @@ from .cancellations import SUPERSEDE
 from .connection import PostgreSQLConnection, Server
 from .lanes import lane_of, notification
 from .link import Link
+from .origin import STORE
 from .round_trip import Statement
 from .schema import DECLARE, NOW
 
@@ -207,6 +208,8 @@ class PostgreSQLPublisher(TablePublisher):
 
     def _declare(self, connection: PostgreSQLConnection, queues: set[str]) -> None:
         new = queues - self._link.declared
+        if new and not self._link.declared:  # This is the connection's first job.
+            STORE.claim(connection.execute, self._server.environment)
         if new:
             connection.execute(DECLARE, [arrays.texts(sorted(new))])
             self._link.declared |= new

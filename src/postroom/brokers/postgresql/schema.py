@@ -25,7 +25,8 @@ Entries of streams stay in ``entries``. ``offsets`` has their order, as ``offset
 import re
 from typing import TYPE_CHECKING, Final
 
-from postroom.base.databases.origin import record_origin
+from postroom.base.databases.origin import HeldBack, record_origin
+from postroom.base.databases.restores import BEING_RESTORED, RESTORE_IS_CONNECTED, lacks_key_sql
 from postroom.base.text.shell import shell_command
 from postroom.errors import BrokerError
 
@@ -309,18 +310,27 @@ INSERT INTO postroom.history_ranges SELECT id, last, queue FROM postroom.history
 
 _VERSION: Final = "SELECT coalesce(max(number), 0) FROM postroom.version"
 """Selects the schema's version, which is 0 if all tables were truncated."""
+_TABLE_NAMES: Final = re.findall(
+    r"TABLE (?:IF NOT EXISTS )?postroom\.(\w+)", f"{TABLES}{UPGRADES}{HISTORY}{HISTORY_RANGES}"
+)
+_TABLE_IDS: Final = ", ".join(f"to_regclass('postroom.{name}')" for name in sorted(set(_TABLE_NAMES)))
+_LACKS_KEYS: Final = f"""EXISTS (
+    SELECT FROM unnest(ARRAY[{_TABLE_IDS}]) own WHERE own IS NOT NULL AND {lacks_key_sql("own")})"""
 
 
 def prepare(connection: PostgreSQLConnection) -> None:
     """Creates or upgrades the tables, and costs one query if they are current. Processes may call it concurrently.
 
-    Raises psycopg.Error, or BrokerError if this role may not create the tables or a newer Postroom has made them."""
+    Raises psycopg.Error, HeldBack during a restore, or BrokerError if this role may not create the tables or a
+    newer Postroom has made them."""
     from psycopg import errors
 
     try:
-        ((version,),) = connection.execute(_VERSION)
+        ((version, is_restoring),) = connection.execute(f"SELECT ({_VERSION}), {_LACKS_KEYS}")
     except errors.UndefinedTable:
-        version = 0
+        version, is_restoring = 0, bool(connection.execute(RESTORE_IS_CONNECTED))
+    if is_restoring:
+        raise HeldBack(BEING_RESTORED)
     if version // GENERATION > VERSION // GENERATION:
         raise BrokerError(
             f"the tables in {connection.server.shown} were made by a newer Postroom (their version is {version}, this"
@@ -420,6 +430,4 @@ def is_table(schema: str, name: str) -> bool:
     """Returns whether this is one of the broker's tables, in any namespace."""
     if schema.partition("_")[0] != SCHEMA:
         return False
-    return name in re.findall(
-        r"TABLE (?:IF NOT EXISTS )?postroom\.(\w+)", f"{TABLES}{UPGRADES}{HISTORY}{HISTORY_RANGES}"
-    )
+    return name in _TABLE_NAMES

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 import psycopg
 
-from postroom.base.databases.origin import log_held_back
+from postroom.base.databases.origin import HeldBack
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.lines.subscription import LinesState
 from postroom.brokers.session import Listener
@@ -224,7 +224,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
 
     def _failed(self, error: Exception) -> tuple[str, bool]:
         why = explain(error, self._link.server)
-        if not self._lease.session and is_permanent(error) and not isinstance(error, liveness.EpochEnded):
+        if not self._lease.session and is_permanent(error) and not isinstance(error, liveness.EpochEnded | HeldBack):
             raise BrokerError(why) from error
         registered = self._connection is not None
         self._close()
@@ -264,8 +264,8 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         active = [subscription for subscription in self._subscriptions.activate_all() if subscription.prefetch]
         queues = [subscription.queue for subscription in active]
         connection.execute(DECLARE, (queues,))  # first, so that a read-only server says that it is one
-        connection.execute(STORE.check(connection.server.environment, refuses_others=True))
-        log_held_back(STORE.describe_held_back(connection.execute))
+        if reason := STORE.claim(connection.execute, connection.server.environment):
+            raise HeldBack(reason)
         indexes.build_in_background(connection)
         began = time.monotonic()
         registration = liveness.register(connection, self._lease.name, self._lease.session)

@@ -29,6 +29,7 @@ from . import address, cleanup, deletion, faults, liveness, streams, wake
 from . import statements as sql
 from .connection import Handle
 from .controls import SQLiteControls
+from .origin import STORE, executor_of
 from .publish import SQLitePublisher
 from .results import results
 from .schema import BLOCKED, DELAYED, READY, declare, queue_id
@@ -36,6 +37,7 @@ from .schema import BLOCKED, DELAYED, READY, declare, queue_id
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
 
+    from postroom.base.databases.origin import Execute
     from postroom.base.finding import Finding
     from postroom.base.problem import Problem
 
@@ -54,6 +56,7 @@ class SQLiteBroker(TableBroker):
     ``-history``. Counts of ready events and dead letters above 10,000 are estimates."""
 
     statements = sql.STATEMENTS
+    store = STORE
 
     def __init__(self, url: str) -> None:
         super().__init__()
@@ -117,6 +120,11 @@ class SQLiteBroker(TableBroker):
 
         self._rows("SELECT 1 FROM queues LIMIT 1")  # Raises for an unreadable file, which is no write problem.
         return diagnose.hazards(self._handle)
+
+    @contextmanager
+    def executing(self, *, changes: bool = False) -> Iterator[Execute]:
+        with self._writing() if changes else self._reading() as connection:
+            yield executor_of(connection)
 
     def clean_up(self) -> Batches:
         return cleanup.clean_up(self._handle)

@@ -13,6 +13,7 @@ from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON
 
 from . import faults, streams, wake
 from .connection import CommitUnknown, Handle
+from .origin import STORE, executor_of
 from .schema import DELAYED, NEXT_URGENT, READY, declare
 from .statements import DELETE_SUPERSEDED
 
@@ -88,13 +89,15 @@ class SQLitePublisher(TablePublisher):
     def _commit(self, calls: list[PublishCall]) -> None:
         deadline = min(call.deadline for call in calls)
         connection = self._handle.connection(deadline)
-        if self._opening != self._handle.openings:
-            self._opening = self._handle.openings
+        is_first_write = self._opening != self._handle.openings
+        if is_first_write:
             self._queues = {}
         numbers: dict[str, int] = {}
         with_urgent: set[str] = set()
         try:
             self._handle.begin(deadline)
+            if is_first_write:
+                STORE.claim(executor_of(connection), environment=None)
             for call in calls:
                 if is_stream(call.queue):
                     streams.append(connection, call.queue, call.messages)
@@ -107,6 +110,7 @@ class SQLitePublisher(TablePublisher):
             self._handle.commit()
         finally:
             self._handle.end()
+        self._opening = self._handle.openings
         self._queues.update(numbers)
         for name, number in numbers.items():
             wake_count = sum(_to_wake(call) for call in calls if call.queue == name)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
+from postroom.base.databases.origin import HeldBack
 from postroom.brokers.tables.claims import SessionLost
 from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
@@ -20,6 +21,7 @@ from .connection import CommitUnknown, Handle
 from .faults import busy, explain, is_permanent
 from .lines import SQLiteLines
 from .liveness import SessionRow, SQLiteRegistration
+from .origin import STORE, executor_of
 from .pauses import pauses
 from .schema import BLOCKED, READY, declare
 from .turn import SQLiteSubscription, SQLiteTurn, clock_was_set_back, enter, queues_with, restart_delays, standing
@@ -149,7 +151,8 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
         reason = explain(error, self._path)
         if isinstance(error, CommitUnknown) and self._registered:
             self._lose(reason)  # it is unknown which events the session holds, so register again
-        if not self._registration.id and (not isinstance(error, sqlite3.Error) or is_permanent(error)):
+        may_pass = isinstance(error, sqlite3.Error | HeldBack) and not is_permanent(error)
+        if not self._registration.id and not may_pass:
             raise BrokerError(reason) from error
         self._registration.be_lenient()
         with self._handle.lock:
@@ -162,6 +165,8 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             pass  # makes the file, beside which the lock is
         self._registration.prepare()
         with self._handle.transaction() as connection:
+            if reason := STORE.claim(executor_of(connection), environment=None):
+                raise HeldBack(reason)
             session_id = self._registration.enter(connection)
             for subscription in self._subscriptions.activate_all():
                 subscription.id = declare(connection, subscription.queue)

@@ -31,7 +31,7 @@ class ErrorBackoff:
         is_brief_lock = locked and now - self._since < LOG_LOCKED_AFTER
         if why != self._logged and not reported and not is_brief_lock:
             self._logged = why
-            self.log.warning("%s. Postroom keeps trying again until it succeeds", why)
+            self.log.warning("%s. Postroom keeps trying again until it succeeds", why.removesuffix("."))
         # A locked file was waited for already, and may be free for a moment only.
         self._failures = 1 if locked else self._failures + 1
         return backoff(self._failures, FIRST_BACKOFF, random.uniform(0.5, 1.0), MAX_BACKOFF)

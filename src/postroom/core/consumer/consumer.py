@@ -352,7 +352,7 @@ class Consumer:
 
     async def _connect(self) -> None:
         if self._options.until_empty:
-            await connect_with_timeout(self._session.open(), self._broker)
+            await connect_with_timeout(self._session.open(), self._broker, self._declared.environment)
         else:
             await self._session.open()
         self._initial_queues = await without_foreign_queues(

@@ -78,7 +78,7 @@ def run(
     if health is not None:
         wait(serve(health, health_pages.pages()))
     connecting = consumer.open(declarations)
-    wait(connect_with_timeout(connecting, broker) if until_empty else connecting)
+    wait(connect_with_timeout(connecting, broker, declared.environment) if until_empty else connecting)
     housekeeping = _start_housekeeping(loop)
     schedules = consumer.schedules
     metrics = MetricsWriter(broker, log.metrics)

@@ -5,11 +5,13 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.databases.origin import HeldBack
 from postroom.base.system.threads import in_background
 from postroom.base.text.shell import shell_command
 from postroom.base.wire.reserved_names import ALL_QUEUES
@@ -31,6 +33,7 @@ log = logging.getLogger("postroom")
 PATIENCE: Final = 60.0
 """Seconds without progress after which the consumer gives up, and between the log lines that say why it goes on."""
 CHECK_INTERVAL: Final = 0.25  # seconds; a delivery that was on its way during one check has arrived by the next
+COPY_CHECK_INTERVAL: Final = 1.0  # seconds
 RETURN_MARGIN: Final = 1.5  # seconds by which a postponed event may be late; RabbitMQ rounds delays up
 
 DrainOutboxes = Callable[[list[str]], Awaitable[str]]
@@ -60,15 +63,31 @@ class DrainFinished(Struct, frozen=True):
     problems: list[str]
 
 
-async def connect_with_timeout(connecting: Awaitable[None], broker: Broker) -> None:
-    """Awaits the first connection to the broker, and raises BrokerError if it takes over ``PATIENCE`` seconds."""
+async def connect_with_timeout(connecting: Awaitable[None], broker: Broker, environment: str | None) -> None:
+    """Awaits the first connection to the broker, and raises BrokerError if it takes over ``PATIENCE`` seconds, or
+    if the broker's database is a copy."""
+    task = asyncio.ensure_future(connecting)
     try:
         async with asyncio.timeout(PATIENCE):
-            await connecting
+            while (await asyncio.wait([task], timeout=COPY_CHECK_INTERVAL))[1]:
+                await asyncio.wrap_future(in_background(partial(_refuse_copy, broker, environment)))
+            task.result()
     except TimeoutError:
         raise BrokerError(
             f"the queues may not be empty, because {broker.url} has been unreachable for {PATIENCE:g} s"
         ) from None
+    finally:
+        task.cancel()
+
+
+def _refuse_copy(broker: Broker, environment: str | None) -> None:
+    if broker.store is None:
+        return
+    reason = ""
+    with suppress(BrokerError), broker.executing() as execute:  # The session reports an outage.
+        reason = broker.store.describe_copy(execute, environment)
+    if reason:
+        raise HeldBack(reason)
 
 
 async def _describe_end(find_unserved: FindUnserved) -> str:

@@ -16,8 +16,8 @@ from msgspec import Struct
 
 from postroom.base.databases.connections import override_attributes, row_count
 from postroom.base.databases.dialect import NOW, Dialect, dialect_of
-from postroom.base.databases.origin import application_store, log_held_back
-from postroom.base.databases.tables import HEARTBEAT_TIMEOUT, OUTBOX, RELAY, RESULTS, MissingTables
+from postroom.base.databases.origin import HeldBack, application_store
+from postroom.base.databases.tables import HEARTBEAT_TIMEOUT, OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
 from postroom.base.system.windows import register_at_fork
 from postroom.base.text.shell import shell_command
@@ -59,8 +59,6 @@ SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('trans
 # empty when it was last analysed, PostgreSQL would read and sort all rows of a queue for each window.
 # transaction_timeout exists since PostgreSQL 17.
 
-_MAY_READ_RESULTS = f"SELECT has_table_privilege(to_regclass('{RESULTS}'), 'SELECT')"
-
 _SESSION_TIMEOUTS = (
     "max_statement_time",
     "idle_transaction_timeout",
@@ -98,7 +96,6 @@ class OutboxDatabase:
         self._connection = connection
         self.dialect = dialect
         self._session: dict[str, str] = {}  # MariaDB's and MySQL's variables that were changed, with their old values
-        self._has_checked_origin = False
 
     @classmethod
     def open(cls, name: str, connect: Callable[[], Any]) -> Self:
@@ -146,21 +143,13 @@ class OutboxDatabase:
             return str(self.one("SELECT @@global.read_only")).upper() in ("0", "OFF")  # a word from MariaDB 12 on
         return True
 
-    def check_origin(self) -> None:
-        """Holds back the stored work if this is a copy of another PostgreSQL database, and logs that. Raises
-        OutboxError also if another environment uses the database. Only the first call costs anything."""
-        if self.dialect.vendor != "postgresql" or self._has_checked_origin:
+    def claim(self) -> None:
+        """Records the database's origin. Raises HeldBack if its outbox must not be relayed, because it is a copy."""
+        if current().test_relay is not None:
             return
-        environment = setting("environment")
-        self.do(application_store(own_rows_since()).check(environment, refuses_others=True))
-        self._has_checked_origin = True
-        log_held_back(self.describe_held_back())
-
-    def describe_held_back(self) -> str:
-        """Says what ``check_origin`` has held back, or returns an empty string."""
-        if self.dialect.vendor != "postgresql" or not self.one(_MAY_READ_RESULTS):
-            return ""
-        return application_store().describe_held_back(self.do)
+        store = application_store(self.dialect.vendor, own_rows_since())
+        if reason := store.claim(self.do, setting("environment")):
+            raise HeldBack(reason)
 
     def backend_pid(self) -> int | None:
         """Returns the process id that PostgreSQL or a pooler has announced, or None if the driver does not tell."""
@@ -213,7 +202,6 @@ class OutboxDatabase:
         hours to notice that a machine has disappeared.
         """
         if self.dialect.vendor == "postgresql":
-            self.check_origin()
             return self._locked_in_transaction(queue, wait=wait, silence=silence)
         if self.dialect.vendor == "mysql":
             return self._locked_by_name(queue, wait=wait, silence=silence)

@@ -8,6 +8,7 @@ from itertools import filterfalse, groupby
 from math import ceil
 from time import monotonic, time
 
+from postroom.base.databases.origin import HeldBack, log_held_back
 from postroom.base.policy.retry import outbox_delay
 from postroom.base.wire.headers import supersedes
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
@@ -40,9 +41,10 @@ class DrainOutcome(Enum):
 def drain(database: OutboxDatabase, queue: str, wait: bool) -> DrainOutcome:
     """Publishes up to 1,000 of a queue's oldest rows, and deletes them. With ``wait``, it waits for the queue's lock.
 
-    Raises BrokerError and OutboxError. A row is deleted only after the broker has confirmed it. So a crash, or a
-    publish with an unknown outcome, can send an event twice, with the same id.
+    Raises HeldBack, BrokerError and OutboxError. A row is deleted only after the broker has confirmed it. So a crash,
+    or a publish with an unknown outcome, can send an event twice, with the same id.
     """
+    database.claim()
     with database.locked(queue, wait=wait, silence=2 * publish_timeout() + LOCK_GRACE) as has_lock:
         if not has_lock:
             return DrainOutcome.LOCKED
@@ -167,7 +169,9 @@ class Attempts:
         """Counts a failure and starts the backoff. Only the first of consecutive failures is logged."""
         failures = self._failed.get(place, (0, 0.0))[0] + 1
         self._failed[place] = failures, monotonic() + outbox_delay(failures, random.random())
-        if failures == 1:
+        if isinstance(error, HeldBack):
+            log_held_back(str(error))
+        elif failures == 1:
             log.warning(
                 "outbox %s: the jobs for %s are waiting, because they cannot be sent to the broker. They are not "
                 "lost, and Postroom keeps trying. Reason: %s",

@@ -8,6 +8,7 @@ may not write the broker's tables.
 from contextlib import closing, suppress
 
 from postroom.base.databases.batches import Batches
+from postroom.base.databases.origin import HeldBack
 from postroom.base.databases.tables import MissingTables
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.errors import OutboxError, PostroomError
@@ -23,10 +24,12 @@ def forward_leftovers(source: OutboxSource, relay: str, attempts: Attempts) -> B
     try:
         with closing(source.open()) as database:
             if database.writable():
-                database.check_origin()
+                database.claim()
                 yield from _forward(database, relay if source.used else None, attempts)
     except MissingTables:
         return  # nothing can wait there, and the checks report it
+    except HeldBack as error:
+        attempts.failed(place, error)
     except OutboxError as error:
         if source.used:  # the consumer already reports what is wrong with the broker's database
             attempts.failed(place, error)

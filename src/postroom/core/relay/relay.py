@@ -10,6 +10,7 @@ from concurrent.futures import wait
 from contextlib import closing
 from functools import partial
 
+from postroom.base.databases.origin import HeldBack
 from postroom.base.databases.tables import MissingTables
 from postroom.base.system.threads import in_background
 from postroom.core.outbox.database import HEARTBEAT_INTERVAL
@@ -69,7 +70,8 @@ def _watch(source: OutboxSource, name: str, stopped: Callable[[float], bool]) ->
         try:
             with closing(source.open()) as database:
                 writable = database.writable()
-                database.check_origin()
+                if writable:
+                    database.claim()
                 beat_at = 0.0
                 while writable and not stopped(POLL_INTERVAL):
                     if time.monotonic() >= beat_at:
@@ -83,7 +85,7 @@ def _watch(source: OutboxSource, name: str, stopped: Callable[[float], bool]) ->
             if not writable:
                 log.info("the outbox of %s is left alone: this database is read-only", source.name)
                 stopped(REPLICA_INTERVAL)
-        except OutboxError as error:
+        except (OutboxError, HeldBack) as error:
             if isinstance(error, MissingTables) and not source.used:  # No job can wait there.
                 stopped(REPLICA_INTERVAL)
                 continue

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from postroom.base.databases.origin import application_store
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import SettingsError
@@ -43,15 +42,6 @@ def publish_unrelayed() -> None:
     """Publishes the committed events that no relay will forward. Only a test has such events."""
     if (test_relay := current().test_relay) is not None:
         test_relay.commit()
-
-
-def check_origin(using: str | None = None) -> None:
-    """Holds back the stored work if the application's database is a copy of another one. Call it before enqueueing
-    what a stored schedule says, because the relay may not have looked yet. Raises what the table ``results`` does."""
-    database = current().database
-    if database is not None and current().test_relay is None and database.vendor() == "postgresql":
-        statement = application_store().check(settings().environment, refuses_others=True)
-        database.results(using)(statement, (), True)
 
 
 def _of_setting(setting: str) -> OutboxSource:

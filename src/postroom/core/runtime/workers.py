@@ -13,8 +13,8 @@ class Workers:
 
     streams_output = True
     """Whether a job's output is stored while the job runs, because somebody may be reading it meanwhile."""
-    records_namespace = True
-    """Whether the namespace is recorded in the application's database, which other namespaces may share."""
+    checks_database = True
+    """Whether the application's database may be a copy, or be shared with other namespaces."""
 
     def history_options(self, configuration: Configuration) -> HistoryOptions:
         """Returns where the workers record their attempts. Raises SettingsError."""

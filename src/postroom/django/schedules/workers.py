@@ -13,9 +13,10 @@ from django.db import DatabaseError
 
 from postroom.base.schedules.schedule_times import Tick
 from postroom.base.system import time_of_day
+from postroom.django.results import DjangoResults
 from postroom.django.routing import atomic_for, postroom_database
 from postroom.errors import OutboxError
-from postroom.extend import PublishOptions, assign_queue, check_origin, find_route, message_of, send
+from postroom.extend import PublishOptions, assign_queue, find_route, message_of, send
 from postroom.extensions.schedules.previous_runs import PreviousRun, PreviousRuns, previous_run
 from postroom.extensions.schedules.publishing import describe_error, due_times, with_schedule_header
 
@@ -33,7 +34,8 @@ def publish_events(_: Tick) -> None:
     """Publishes the events of the stored schedules that are due within ``AHEAD``, and advances each schedule, unless
     it must wait for its previous run. A schedule's error is stored as its ``problem``; only DatabaseError and
     OutboxError end the call."""
-    check_origin(postroom_database())
+    if DjangoResults(postroom_database()).is_held_back():
+        return
     with atomic_for(Schedule):
         _advance_schedules(datetime.fromtimestamp(time_of_day.now(), UTC))
 

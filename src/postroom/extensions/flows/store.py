@@ -27,6 +27,7 @@ from postroom.base.wire.step_key import StepKey, item_id, item_prefix
 from postroom.errors import BrokerError
 from postroom.extend import Broker, MissingQueue, SweepAction
 from postroom.extensions.results.argument_hashes import hash_call
+from postroom.extensions.results.copies import is_held_back
 from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.item_rows import ItemRows, is_complete
 from postroom.extensions.results.outcome_rows import OutcomeRows, encode_tenant
@@ -83,6 +84,10 @@ class FlowStore:
             return act()
 
         return retry_while_unavailable(in_epoch) if self._in_handler else act()
+
+    def is_held_back(self) -> bool:
+        """Returns whether no flow may run, because the application's database is a copy."""
+        return self.call(lambda: is_held_back(self._table))
 
     def load(self, flow: str) -> StoredFlow | None:
         row = self.results.one(flow)

@@ -2,15 +2,17 @@
 the rows of several namespaces."""
 
 import re
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Sequence
 from functools import cache, lru_cache
 from typing import Any, Final
 
 from postroom.base.databases.namespaces import add_prefix, has_prefix_sql
+from postroom.base.databases.origin import application_store, log_held_back
 from postroom.base.databases.tables import RESULTS
 from postroom.errors import BrokerError
-from postroom.extend import current
+from postroom.extend import current, setting
 
 lazy from .namespaces import find_prefix, join
 lazy from .results import OF_NAMESPACE
@@ -28,6 +30,10 @@ _QUEUE_PLACEHOLDERS: Final = re.compile(
 
 _prefixes: dict[tuple[Hashable, str], str] = {}
 """The prefixes of the namespaces that are known to be recorded, by database and namespace."""
+
+ORIGIN_INTERVAL: Final = 5.0
+"""Seconds after which a database's origin is read again, because a restore may have replaced its tables."""
+_trusted_until: dict[Hashable, float] = {}
 
 
 class ApplicationTable(ABC):
@@ -57,7 +63,7 @@ class ApplicationTable(ABC):
         """Returns the prefix of this namespace's queues in the database. A worker records its namespace there, and
         any other process only reads. Once the record is found, this sends no more queries."""
         runtime = current()
-        if not runtime.workers.records_namespace:
+        if not runtime.workers.checks_database:
             return ""
         namespace = runtime.namespace()
         cache_key = self._identify_database(), namespace
@@ -73,6 +79,21 @@ class ApplicationTable(ABC):
         if is_recorded and not may_be_rolled_back:
             _prefixes[cache_key] = prefix
         return prefix
+
+    def is_held_back(self) -> bool:
+        """Returns whether no flow and no schedule may start from the database because it is a copy, and logs why."""
+        database = self._identify_database()
+        if not current().workers.checks_database or time.monotonic() < _trusted_until.get(database, 0.0):
+            return False
+
+        def execute(statement: str) -> Any:
+            return self._execute(statement, (), not statement.startswith("SELECT"))
+
+        if reason := application_store(self._vendor()).claim(execute, setting("environment")):
+            log_held_back(reason)
+            return True
+        _trusted_until[database] = time.monotonic() + ORIGIN_INTERVAL
+        return False
 
     @abstractmethod
     def _execute(self, statement: str, values: Sequence[Any], changes: bool) -> Any:

@@ -19,8 +19,6 @@ from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.values import ANY
 from postroom.extend import (
     PublishOptions,
-    broker,
-    check_origin,
     content_of_stored,
     current,
     current_attempt,
@@ -29,6 +27,8 @@ from postroom.extend import (
     queue_json_publish,
     send_messages,
 )
+from postroom.extensions.results.copies import is_held_back
+from postroom.extensions.results.results import results
 from postroom.extensions.results.schedule_rows import ScheduleState
 
 from .changes import ScheduleEvent, StoredSchedule
@@ -58,8 +58,8 @@ def consume(event: ScheduleEvent) -> None:
 
 
 def _sweep(store: ScheduleStore, now: datetime) -> None:
-    if broker().results is None:  # A broker checks its own tables when it connects.
-        check_origin()
+    if is_held_back(results(SCHEDULES).table):
+        return
     attempt = current_attempt()
     previous = PreviousRuns(now)
     for state in (ScheduleState.ACTIVE, ScheduleState.STALLED):

@@ -42,7 +42,7 @@ from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.found_jobs import has_tasks, job_key
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
-from postroom.operate.held_back import is_anything_held_back
+from postroom.operate.held_back import has_work_set_aside
 from postroom.operate.queue_names import known_queues
 
 from . import audit, dead
@@ -460,7 +460,7 @@ class _CoreEraser:
             if store.find(id=self._value.plain, limit=1):
                 left.append("The value is the id of a job, which the history keeps until it expires.")
         with self._erasure.place("What a copied database holds back"):
-            if is_anything_held_back(self._broker):
+            if has_work_set_aside(self._broker):
                 raise PostroomError("run `postroom adopt` or `postroom adopt --discard`, and erase again")
         left += self._describe_unnamed_arguments()
 

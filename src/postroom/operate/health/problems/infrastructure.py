@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
+from postroom.base.databases.origin import application_store
 from postroom.base.formatting import describe_duration
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import ConsumerReport
@@ -28,6 +29,7 @@ from postroom.errors import BrokerError, OutboxError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, TO
 from postroom.operate.events.outbox import DATABASE_TIMEOUT
+from postroom.operate.held_back import describe_held_back
 
 LIVE_SILENCE: Final = 3 * heartbeat.INTERVAL
 """Seconds without a heartbeat, after which the live servers count as down."""
@@ -48,7 +50,7 @@ def find_infrastructure_problems(broker: Broker, reports: Iterable[ConsumerRepor
         if all(hazard.state is not CheckState.NO_WRITES for hazard in hazards):
             live_server_problems += _find_live_server_problems(broker)
     with suppress(BrokerError):
-        hazards += _as_problems(broker.describe_held_back())
+        hazards += _find_held_back(broker)
         hazards += _find_foreign_queues(broker)
     if description := describe_file_in_release(broker.file):
         remedy = f"postroom help {CheckState.FILE_IN_RELEASE}"
@@ -80,13 +82,20 @@ def _find_foreign_queues(broker: Broker) -> list[Problem]:
     return [Problem(Level.CRITICAL, CheckState.OTHER_PROJECT, "project", description, queues=tuple(owners))]
 
 
+def _find_held_back(broker: Broker) -> list[Problem]:
+    if broker.store is None:
+        return []
+    with broker.executing() as execute:
+        return _as_problems(describe_held_back(broker.store, execute))
+
+
 def _as_problems(held_back: str) -> list[Problem]:
     """Returns a problem for a description of what is held back, unless that is empty."""
     return [Problem(Level.CRITICAL, CheckState.HELD_BACK, "database", held_back)] if held_back else []
 
 
 def _find_database_problems() -> Iterator[Problem]:
-    """Yields the problems of the application's PostgreSQL databases: work that is held back, and transactions that
+    """Yields the problems of the application's databases: work that is held back, and transactions that
     were left open. Skips a database that fails or does not answer in time."""
     deadline = time.monotonic() + DATABASE_TIMEOUT
     futures = [in_background(partial(_find_in_database, source)) for source in sources()]
@@ -96,14 +105,10 @@ def _find_database_problems() -> Iterator[Problem]:
 
 
 def _find_in_database(source: OutboxSource) -> list[Problem]:
-    if source.file is not None:
-        return []
     with closing(source.open()) as database:
-        if database.dialect.vendor != "postgresql":
-            return []
-        database.check_origin()
-        problems = _as_problems(database.describe_held_back())
-        if source.used:  # Otherwise it is the broker, whose hazards include these.
+        vendor = database.dialect.vendor
+        problems = _as_problems(describe_held_back(application_store(vendor), database.do))
+        if vendor == "postgresql" and source.used:  # Otherwise it is the broker, whose hazards include these.
             problems += open_transactions.find(database.do)
         return problems
 
