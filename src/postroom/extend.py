@@ -17,7 +17,7 @@ To reach the process's state
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
     history, and whose ``LastWrite`` is stored after it. ``await_on_loop`` lets a synchronous handler await something.
     ``current_tenant`` returns the caller's tenant, in async code within ``in_callers_context`` or a function
-    ``with_callers_context``. ``state_tenant`` changes it, and ``may_be_vague`` says whether jobs can have more.
+    ``with_callers_context``. ``may_be_vague`` says whether jobs can have more.
 To declare a queue
     ``OPTIONS`` defines each option with its ``Scope``, and ``option_names`` lists those of an ``Api``. Their typed
     signatures are ``QueueOptions`` and ``HandlerDecorator``. ``resolve_queue`` finds or declares a handler's queue.
@@ -192,6 +192,5 @@ lazy from postroom.core.runtime.tenant import (
     current_tenant,
     in_callers_context,
     may_be_vague,
-    state_tenant,
     with_callers_context,
 )

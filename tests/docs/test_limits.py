@@ -47,6 +47,8 @@ def expected() -> dict[str, list[float]]:
         "a schedule's name": of("extensions.schedules.schedules", "MAX_NAME_LENGTH"),
         "a cron expression": of("base.schedules.schedule_times", "MAX_CRON_LENGTH"),
         "a time zone's name": of("base.schedules.schedule_times", "MAX_ZONE_LENGTH"),
+        "parts that an argument": of("base.wire.message", "MAX_BODY_BYTES", unit=MIB)
+        + of("extensions.flows.step_call", "MAX_SHARED_BYTES", unit=1 << 30),
         "missed runs": of("base.schedules.schedule_times", "MAX_MISSED"),
         "a job's stored result": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "the output of": of("extensions.output.writer", "MAX_OUTPUT_BYTES", unit=MB),
