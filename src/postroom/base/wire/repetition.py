@@ -7,7 +7,9 @@ such a value must be refused before it is encoded, compared or hashed.
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from operator import methodcaller
+from gc import get_referents
+from itertools import compress
+from operator import length_hint, methodcaller
 from types import NoneType
 from typing import Any, Final
 
@@ -26,9 +28,10 @@ TOO_REPETITIVE: Final = (
 
 _NUMBERS: Final = frozenset({int, float, bool, NoneType})
 _PLAIN_CONTAINERS: Final = frozenset({dict, list, tuple})
-_QUICK_SIZE: Final = 2**20
-_CONTAINER_SIZE: Final = 8
-"""The quick walk gives up at this total size, to which each container adds so much beside its parts."""
+_PLAIN: Final = _NUMBERS | _PLAIN_CONTAINERS | {str}
+_QUICK_SIZE: Final = 2**22
+_LEVEL_SIZE: Final = 2**12
+"""The quick walk gives up at this total size, to which each level of nesting adds so much beside its parts."""
 _OPEN: Final = (None, 0)
 """Stands for a container whose parts are being measured."""
 
@@ -41,26 +44,21 @@ def is_too_repetitive(value: Any) -> bool:
 
 
 def _is_surely_small(value: Any) -> bool:
-    """Returns True for plain data that is small with all its repetitions. It is far quicker than counting them."""
+    """Returns True for plain data that is small with all its repetitions. It reads one level of nesting at a
+    time, and runs no Python code for each part."""
     if type(value) not in _PLAIN_CONTAINERS:
         return type(value) in _NUMBERS
-    room = _QUICK_SIZE
-    containers = [value]
-    for container in containers:  # The list grows, so this reaches all levels.
-        room -= len(container) + _CONTAINER_SIZE
+    room, parts = _QUICK_SIZE - len(value), get_referents(value)
+    while parts:
+        if other_classes := set(map(type, parts)) - _PLAIN:
+            if any(map(_reader_of, other_classes)):
+                return False
+            parts = list(compress(parts, map(_PLAIN.__contains__, map(type, parts))))
+        room -= sum(map(length_hint, parts)) + _LEVEL_SIZE
         if room < 0:
             return False
-        for part in container.values() if type(container) is dict else container:
-            cls: Any = type(part)
-            if cls is str:
-                room -= len(part)
-            elif cls in _NUMBERS:
-                continue
-            elif cls in _PLAIN_CONTAINERS:
-                containers.append(part)
-            elif _reader_of(cls) is not None:
-                return False
-    return room >= 0
+        parts = get_referents(*parts)
+    return True
 
 
 def repeated_bytes(value: Any) -> int:
