@@ -27,9 +27,9 @@ from postroom.extend import (
 )
 from postroom.extend import broker as current_broker
 
-from .results.old_data import former_id_in_results
-from .results.outcomes import skips_duplicates, stored_outcome, stores_outcomes
 from .results.results import find_results
+lazy from .results.old_data import former_id_in_results
+lazy from .results.outcomes import skips_duplicates, stored_outcome, stores_outcomes
 
 MAX_READ: Final = 1000
 """How many tenants' ids are read from each store."""
