@@ -53,7 +53,9 @@ def production(tmp_path: Path) -> Path:
     (site / "shop.py").write_text(JOBS)
     (site / "charged").touch()
     postroom(site, "relay", "--create-tables")
-    assert charged(site) == []
+    python(site, 'in_outbox("first")')
+    assert charged(site) == ["first"]
+    (site / "charged").write_text("")
     return site
 
 

@@ -56,9 +56,9 @@ def test_twenty_workers_leave_a_backlog_to_one_that_deletes_it_in_batches(broker
     workers = [delete_expired(broker.results) for _ in range(20)]
     for started, worker in enumerate(workers, 1):
         next(worker)
-        assert value(file, "SELECT count(*) FROM results") == (25 - started) * BATCH_SIZE + 3
+        assert value(file, "SELECT count(expires) FROM results") == (25 - started) * BATCH_SIZE + 3
     assert [len(list(worker)) for worker in workers] == [0] * 19 + [4]
-    assert value(file, "SELECT count(*) FROM results") == 3
+    assert value(file, "SELECT count(expires) FROM results") == 3
 
 
 def test_an_idle_cleanup_needs_no_write_lock(broker, file):

@@ -103,13 +103,15 @@ class Store(Struct, frozen=True):
         origin = self._read_origin(execute, environment)
         return "" if origin.is_foreign else self._describe(execute, origin)
 
-    def claim(self, execute: Execute, environment: str | None) -> str:
+    def claim(self, execute: Execute, environment: str | None, *, avoids_writes: bool = False) -> str:
         """Records the origin before a write, unless that would adopt the work of an original. Returns why no work may
-        start from the store, or an empty string."""
+        start from the store, or an empty string. With ``avoids_writes``, it changes only the origin of a copy."""
         origin = self._read_origin(execute, environment)
         if reason := self._describe(execute, origin):
             # Another process may have adopted the store meanwhile, and added work of its own.
             return reason if self._read_origin(execute, environment) == origin else self.claim(execute, environment)
+        if avoids_writes and not origin.original:
+            return ""
         if origin.is_outdated:
             self._record(execute, environment)
         if origin.moved_file is not None:

@@ -148,7 +148,9 @@ class OutboxDatabase:
         if current().test_relay is not None:
             return
         store = application_store(self.dialect.vendor, own_rows_since())
-        if reason := store.claim(self.do, setting("environment")):
+        # On SQLite, any write fails those of the application's transactions that have only read so far.
+        is_idle_file = self.dialect.vendor == "sqlite" and not self.do(f"SELECT 1 FROM {OUTBOX} LIMIT 1")  # noqa: S608
+        if reason := store.claim(self.do, setting("environment"), avoids_writes=is_idle_file):
             raise HeldBack(reason)
 
     def backend_pid(self) -> int | None:
