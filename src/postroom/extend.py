@@ -27,11 +27,12 @@ To declare a queue
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
     ``accepts_ticks`` says whether a type of payload can have a schedule. ``declaring_function`` locates a
     declaration behind a project's own decorator. ``LimitOptions`` are the arguments of ``set_limits``.
+    A ``DeclaredPayload`` reads a queue's type from annotations as soon as it can.
     ``DeclaredBy`` says what has declared a handler, and ``OptionPlace`` where its options are written.
 To find a declaration
-    ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
-    ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules belong to the
-    application, and ``import_job_module`` imports one of the former.
+    ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``routes`` lists them all.
+    ``find_assignment`` and ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules
+    belong to the application, and ``import_job_module`` imports one of the former.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
     ``plain_message_of``, ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``,
@@ -130,6 +131,7 @@ lazy from postroom.core.queues.assign import (
     resolve_queue,
 )
 lazy from postroom.core.queues.dead_letter import on_buried
+lazy from postroom.core.queues.declared_payload import DeclaredPayload
 lazy from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
 lazy from postroom.core.queues.discovery import import_job_module, job_modules
 lazy from postroom.core.queues.handler_classes import BatchWorker, Worker
@@ -146,6 +148,7 @@ lazy from postroom.core.queues.registry import (
     find_assignment,
     find_queue,
     find_route,
+    routes,
 )
 lazy from postroom.core.queues.roles import has_flows, owning_queue, role_of
 lazy from postroom.core.queues.specification import Specification

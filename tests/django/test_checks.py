@@ -130,6 +130,22 @@ def test_every_wrong_declaration_is_reported_with_its_location(broken: Site) -> 
 
 
 @pytest.mark.medium
+def test_annotations_that_a_declaration_cannot_read_are_checked(tmp_path: Path) -> None:
+    jobs = (
+        "from postroom import job\nlazy from no_such_library import Scan\n"
+        "@job\ndef good(order: Order): ...\n"
+        "@job(queue='shared')\ndef mistyped(order: Ordre): ...\n"
+        "@job\ndef needs_library(scan: Scan): ...\n"
+        "Order = int\n"
+    )
+    status, stderr = Site(tmp_path, {"shop/__init__.py": "", "shop/jobs.py": jobs}).python("-m", "django", "check")
+    assert status == 1
+    assert "jobs.py:5: (postroom.E001) the annotations of job mistyped cannot be read: name 'Ordre'" in stderr
+    assert "jobs.py:7: (postroom.W001) the annotations of job needs_library cannot be read: No module" in stderr
+    assert stderr.count("(postroom.") == 2
+
+
+@pytest.mark.medium
 def test_a_wrong_declaration_stops_the_web_server(broken: Site) -> None:
     status, stderr = broken.python("-c", "from conf.wsgi import application")
     assert status == 1

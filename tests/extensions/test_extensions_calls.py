@@ -3,13 +3,14 @@
 import enum
 import random
 import sys
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Final, Literal, NamedTuple, NewType, NotRequired, ReadOnly, Required, TypedDict
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -360,6 +361,39 @@ class Reference(BaseModel):
     target: str | Path
 
 
+class Basket(TypedDict, extra_items=Decimal):
+    count: int
+
+
+class GiftBasket(Basket):
+    note: NotRequired[str]
+
+
+class Tagged[T](TypedDict, total=False, extra_items=ReadOnly[Address]):
+    tag: Required[T]
+
+
+class Label(TypedDict):
+    text: str
+
+
+class Seal(TypedDict, closed=True):
+    text: str
+
+
+class Span(NamedTuple):
+    start: date
+    rest: Any
+
+
+@dataclass
+class Constant:
+    number: Final[int]
+
+
+OrderId = NewType("OrderId", int)
+type Pair[T] = tuple[T, T]
+
 BERLIN = ZoneInfo("Europe/Berlin")
 ZONES = st.sampled_from([None, UTC, BERLIN, ZoneInfo("America/New_York")])
 SCALARS = {
@@ -385,6 +419,19 @@ ARRIVING = [
     (Filter, Filter(account=str(UUID(int=1)), since=NOW.astimezone(BERLIN))),
     (Filter, Filter(account=UUID(int=1), since=NOW.isoformat())),
 ]
+OF_TYPING = [
+    (Basket, {"tea": Decimal("1.50"), "count": 1}),
+    (GiftBasket, {"count": 1, "note": "Enjoy", "tea": Decimal(2)}),
+    (Tagged[UUID], {"tag": UUID(int=1), "home": Address("Ulm", NOW.date())}),
+    (Seal, {"text": "a"}),
+    (Span, Span(NOW.date(), (1, (2,)))),
+    (Constant, Constant(1)),
+    (OrderId, OrderId(7)),
+    (Pair[date], (NOW.date(), NOW.date())),
+    (Annotated[Literal["a", 1], "a note"], 1),
+    (Mapping[str, Sequence[Any]], {"pairs": [(7, "news"), ()]}),
+]
+WITH_UNNAMED_KEYS = [(Label, {"text": "a", "day": NOW.date(), "pair": (1, 2)})]
 ONLY_AS_RESULTS = [
     (Payment, Declined(7, "no funds")),
     (Review, Review(verdict=Limited(by="ada", limit=3))),
@@ -393,12 +440,13 @@ ONLY_AS_RESULTS = [
 NEVER = [(Price, Price(cents=5)), (Weight, Weight(2)), (Any, Payment(7)), (Any, Colour.RED)]
 OF_ARGUMENTS = ["enqueue", "enqueue_many", "job_as_step", "schedule", "parallel_step", "flow_arguments"]
 OF_RESULTS = ["step_result", "parallel_result", "result_of_job_as_step", "child_result", "job_result", "flow_result"]
+CONTAINERS = ["list", "tuple", "dict", "extra item", "optional", "field"]
 
 
 @st.composite
 def annotated_values(draw, depth=2):
     """Draws an annotation, a value of it, and the ways on which that must be refused."""
-    form = draw(st.sampled_from(["scalar", "set", "record", *["list", "dict", "optional", "field"] * bool(depth)]))
+    form = draw(st.sampled_from(["scalar", "set", "record", "typing", *CONTAINERS * bool(depth)]))
     cls = draw(st.sampled_from(list(SCALARS)))
     declared = draw(st.sampled_from([cls, Any]))
     if form == "scalar":
@@ -410,7 +458,15 @@ def annotated_values(draw, depth=2):
             st.sampled_from([(ARRIVING, []), (ONLY_AS_RESULTS, OF_ARGUMENTS), (NEVER, OF_ARGUMENTS + OF_RESULTS)])
         )
         return *draw(st.sampled_from(records)), refused
+    if form == "typing":
+        values, refused = draw(st.sampled_from([(OF_TYPING, []), (OF_TYPING, []), (WITH_UNNAMED_KEYS, OF_ARGUMENTS)]))
+        return *draw(st.sampled_from(values)), refused
     annotation, value, refused = draw(annotated_values(depth - 1))
+    if form == "tuple":
+        items = (value, *draw(st.lists(st.one_of(*SCALARS.values()), max_size=6)))
+        return (Any, items, refused) if annotation is Any else (tuple[annotation, Any], (value, items[1:]), refused)
+    if form == "extra item":
+        return TypedDict("Open", {"count": int}, extra_items=annotation), {"count": 1, "more": value}, refused
     if form == "optional":
         return annotation | None, value, refused
     if form == "field":
@@ -424,7 +480,7 @@ def annotated_values(draw, depth=2):
 
 
 @settings(
-    max_examples=long_runs.size(40, 400),
+    max_examples=long_runs.size(50, 400),
     derandomize=True,
     database=None,
     suppress_health_check=list(HealthCheck),
@@ -440,7 +496,14 @@ def test_a_value_keeps_its_meaning_or_is_refused_on_every_way(call_of, caplog, d
         except PostroomError as error:
             outcome = str(error)
         if way in refused:
-            assert "would be read as" in outcome or "would change" in outcome, way
+            assert any(f"would {words}" in outcome for words in ("be read as", "change", "be dropped")), way
         else:
             assert (outcome, caplog.text) == (described(call.values), ""), way
         assert call.runs == (way in OF_RESULTS), way
+
+
+@pytest.mark.parametrize(("annotation", "value"), [*OF_TYPING, (Any, [(7, "news"), (NOW, {1: (Decimal(2),)})])])
+def test_the_forms_of_typing_arrive_on_every_way(call_of, annotation, value):
+    call = call_of({"first": (annotation, value)})
+    ways = OF_ARGUMENTS + OF_RESULTS
+    assert {way: call.outcome(way) for way in ways} == dict.fromkeys(ways, described(call.values))

@@ -9,7 +9,14 @@ from typing import Any, Concatenate, Final, Protocol, Unpack, cast, overload
 from msgspec import UNSET, UnsetType, structs
 
 from postroom.base.policy.retry_rule import RetryRule
-from postroom.base.system.annotations import name_after, signature, type_hint, unreadable_annotations
+from postroom.base.system.annotations import (
+    UNREADABLE,
+    UnreadableAnnotations,
+    name_after,
+    signature,
+    type_hint,
+    unreadable_annotations,
+)
 from postroom.base.text.advice import DeclaredBy, OptionPlace
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
@@ -18,6 +25,7 @@ from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.extend import (
     OPTIONS,
     Api,
+    DeclaredPayload,
     HandlerDecorator,
     LimitOptions,
     Queue,
@@ -153,39 +161,40 @@ class DeclareFlow(HandlerDecorator, frozen=True):
                     name = self.queue.name
                 else:
                     name = self.queue or self.name or target.__name__
-                arguments, payload = _parameters(
+                arguments = _arguments(
                     name, target, is_periodic=self.every is not None, has_queue=isinstance(self.queue, Queue)
                 )
                 specification = self.specify(name)
-                queue = self._queue(name, specification, arguments, payload)
-                structs.replace(self, queue=queue)._declare(name, specification, target, arguments, payload)
+                queue = self._queue(name, specification, target, arguments)
+                self._declare(queue, specification, target, arguments)
             except DeclarationError as error:
                 refuse_declaration(error)
         return cast(FlowFunction[RunType, P, R], target)
 
     def _queue(
-        self, name: str, specification: Specification, arguments: FlowArguments, payload: Any
-    ) -> Queue[Any] | str:
-        """Declares the flow's queue if it has been given options of ``Queue``. Raises DeclarationError."""
+        self, name: str, specification: Specification, target: Callable[..., Any], arguments: FlowArguments
+    ) -> Queue[Any]:
+        """Returns the flow's queue, and declares it unless it is given. Raises DeclarationError."""
+        read_type = partial(_payload_type, target, arguments)
         options = specification.select(Scope.QUEUE)
         if not options:
-            return self.queue or name
+            return resolve_queue(self.queue or name, target, read_type)
         if isinstance(self.queue, Queue):
             raise DeclarationError(
                 f"flow {name} is given a Queue and also {', '.join(options)}: give these options to one of the two"
             )
         if isinstance(arguments, SingleArgument):
             options = arguments.translate(options)
-        return Queue(name, payload, **options)
+        return Queue(name, DeclaredPayload(lambda: Codec(read_type()), target), **options)
 
     def _declare(
         self,
-        name: str,
+        queue: Queue[Any],
         specification: Specification,
         target: Callable[..., Any],
         arguments: FlowArguments,
-        payload: Any,
     ) -> None:
+        name = queue.name
         declared_function = DeclaredFunction(target)
         is_async = _is_async(target)
         # A retry cannot fix these errors. It can fix FlowChanged, because old and new code run during a deploy.
@@ -206,13 +215,12 @@ class DeclareFlow(HandlerDecorator, frozen=True):
 
         handler: Any = consume_async if is_async else consume
         name_after(handler, target)
-        handler.__annotations__ = {"event": payload}
         handler.function = target
         handler.using = self.using
         # A flow applies these two options itself, so the executor must not.
         for_executor = specification.replace(using=None, keep_results=None)
         assignment = make_assignment(
-            resolve_queue(self.queue, handler),
+            queue,
             handler,
             for_executor.replace(retry_rules=rules),
             DeclaredBy.JOB,
@@ -280,15 +288,18 @@ def _check(decorator: DeclareFlow, target: Any) -> None:
             f"flow {name} is a synchronous function with an async decorator, so nothing would await its steps: "
             f"write async def {name}(run: AsyncRun, …), or use a synchronous decorator"
         )
-    allowed = (Run, AsyncRun, Any) if _is_async(target) else (Run, Any)
-    if not signature(target).parameters or _run_type(target) not in allowed:
-        raise DeclarationError(f"{name} cannot be a flow: its first argument is a Run, def {name}(run: Run, …)")
+    if not signature(target).parameters:
+        raise _takes_no_run(name)
+
+
+def _takes_no_run(name: str) -> DeclarationError:
+    return DeclarationError(f"{name} cannot be a flow: its first argument is a Run, def {name}(run: Run, …)")
 
 
 def _run_type(target: Callable[..., Any]) -> Any:
     try:
         return type_hint(target, next(iter(signature(target).parameters), ""), Run)
-    except NameError:  # ``Run`` is often imported only for type checkers
+    except UNREADABLE:  # ``Run`` is often imported only for type checkers
         return Run
 
 
@@ -299,24 +310,46 @@ def _is_async(target: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is AsyncRun
 
 
-def _parameters(
-    name: str, target: Callable[..., Any], *, is_periodic: bool, has_queue: bool
-) -> tuple[FlowArguments, Any]:
-    """Returns the flow's arguments and the type of its payload. Raises DeclarationError."""
-    subject = f"flow {target.__qualname__}"
-    parameters = list(signature(target).parameters.values())[1:]
-    after_run = inspect.Signature(parameters)
+def _after_run(target: Callable[..., Any]) -> inspect.Signature:
+    return inspect.Signature(list(signature(target).parameters.values())[1:])
+
+
+def _arguments(name: str, target: Callable[..., Any], *, is_periodic: bool, has_queue: bool) -> FlowArguments:
+    after_run = _after_run(target)
+    parameters = after_run.parameters.values()
     if len(parameters) > 1:
-        return NamedArguments(name, after_run), payload_type(subject, target, after_run)
-    try:
-        payload = type_hint(target, next(iter(after_run.parameters), ""))
-    except NameError as error:
-        raise unreadable_annotations(subject, error) from error
+        return NamedArguments(name, after_run)
     has_default = any(parameter.default is not parameter.empty for parameter in parameters)
-    if is_periodic and has_default and not accepts_ticks(payload):
+    if is_periodic and has_default and not _takes_tick(target):
         # Only a payload of named arguments can leave the argument out, as a schedule must.
-        return NamedArguments(name, after_run), payload_type(subject, target, after_run)
-    return SingleArgument(name, after_run, has_queue=has_queue), payload
+        return NamedArguments(name, after_run)
+    return SingleArgument(name, after_run, has_queue=has_queue)
+
+
+def _takes_tick(target: Callable[..., Any]) -> bool:
+    """Returns whether a flow's only argument is a schedule's tick. The form of its payload depends on that, so this
+    cannot wait. A type that cannot be read yet is one of the application's own."""
+    try:
+        return accepts_ticks(_type_of_only_argument(target))
+    except UnreadableAnnotations:
+        return False
+
+
+def _payload_type(target: Callable[..., Any], arguments: FlowArguments) -> Any:
+    """Reads a flow's annotations, and returns the type of its payload. Raises DeclarationError."""
+    allowed = (Run, AsyncRun, Any) if _is_async(target) else (Run, Any)
+    if _run_type(target) not in allowed:
+        raise _takes_no_run(target.__qualname__)
+    if isinstance(arguments, NamedArguments):
+        return payload_type(f"flow {target.__qualname__}", target, _after_run(target))
+    return _type_of_only_argument(target)
+
+
+def _type_of_only_argument(target: Callable[..., Any]) -> Any:
+    try:
+        return type_hint(target, next(iter(_after_run(target).parameters), ""))
+    except UNREADABLE as error:
+        raise unreadable_annotations(f"flow {target.__qualname__}", error) from error
 
 
 def _queue_of_steps(queue: Queue[Any]) -> Queue[Any]:
@@ -324,9 +357,10 @@ def _queue_of_steps(queue: Queue[Any]) -> Queue[Any]:
     limits = {option: value for option, value in queue.specification.given.items() if OPTIONS[option].for_steps}
     if queue.fair_by is not None:
         limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
-    step_queue: Queue[Any] = Queue(steps_queue(queue.name), StepPayload, **limits)
+    # Each argument is compared by its own annotation.
+    payload = DeclaredPayload(partial(Codec, StepPayload, is_read_back=False))
+    step_queue: Queue[Any] = Queue(steps_queue(queue.name), payload, **limits)
     step_queue.inherits_tenants = queue.counted_by is not None
-    step_queue.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
     return step_queue
 
 

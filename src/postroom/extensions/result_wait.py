@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, Final
 
-from postroom.base.system.annotations import type_hint
+from postroom.base.system.annotations import UNREADABLE, type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import job_in_id, may_be_id, time_in_id
 from postroom.base.wire.problem_note import parse_problem
@@ -242,13 +242,13 @@ class ResultWait:
         if stored.error:
             note = parse_problem(stored.error)
             if note.fingerprint is not None:
-                with suppress(NameError, DeclarationError, BadBody):
+                with suppress(*UNREADABLE, DeclarationError, BadBody):
                     return recognize(result_type(self._function), stored.row.body, note)
             raise PostroomError(f"{self._subject} is done, but {stored.error}")
         try:
             annotation = type_hint(self._function, "return")
             value_type = result_type(self._function)
-        except (NameError, DeclarationError) as error:
+        except (*UNREADABLE, DeclarationError) as error:
             raise PostroomError(
                 f"{self._subject} is done, but its return annotation cannot be used: {error}. "
                 "Its status has the result as JSON"

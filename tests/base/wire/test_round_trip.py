@@ -8,19 +8,33 @@ from decimal import Decimal
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pytest
 from cryptography.fernet import Fernet
 from django.db.models import TextChoices
 from django.utils.datastructures import MultiValueDict
 from django.utils.functional import lazystr
 from django.utils.safestring import SafeString
-from pydantic import AfterValidator, BaseModel, Field, HttpUrl, PlainSerializer, RootModel, SecretStr, create_model
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    AliasPath,
+    BaseModel,
+    Field,
+    HttpUrl,
+    PlainSerializer,
+    RootModel,
+    SecretStr,
+    computed_field,
+    create_model,
+    model_validator,
+)
 
-from postroom import Queue, Secret, assign_queue, flow, job, queue_json_publish
+from postroom import Queue, Secret, assign_queue, flow, job, notify_flow, queue_json_publish
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import recognize, value_type
@@ -485,3 +499,114 @@ def test_a_result_that_0_7_has_refused_is_read_unless_it_would_be_wrong():
         recognize(value_type(Approved | Rejected), b'{"by":"ada"}', parse_problem(other_class))
     with pytest.raises(BadBody):
         recognize(value_type(Price), b'{"cents":500}', parse_problem(other_content))
+
+
+class Signature(TypedDict):
+    by: str
+
+
+class Basket(TypedDict, extra_items=Decimal):
+    count: int
+
+
+class Vault(TypedDict, extra_items=Secret):
+    pass
+
+
+@dataclass
+class Stamp:
+    by: str
+
+
+class Seal(msgspec.Struct, tag=True, rename={"signed_by": "by"}):
+    signed_by: str
+
+
+@pytest.mark.parametrize("annotation", [Signature, Stamp, Seal, Approved])
+def test_a_key_that_would_be_dropped_refuses_the_enqueue(postroom, annotation):
+    rows = [{"by": "ada"}] * 333 + [{"by": "ada", "limit": 3}] + [{"by": "ada"}] * 100
+    with pytest.raises(WrongPayload, match=r"the key 'limit' at `\$.value\[\*\]` would be dropped"):
+        declare_echo(list[annotation]).enqueue(rows)
+    with pytest.raises(WrongPayload, match=r"a key at `\$` would be dropped") as refusal:
+        queue_json_publish(Queue("signatures", annotation), {"by": "ada", "ada@example.com": 3})
+    assert "example.com" not in str(refusal.value)
+
+
+def test_two_keys_that_would_become_one_are_refused(postroom):
+    with pytest.raises(WrongPayload, match="would change"):
+        declare_echo(dict[int, str]).enqueue({1: "one", "1": "another"})
+
+
+class Customer(BaseModel):
+    name: str = Field(validation_alias=AliasChoices("fullName", AliasPath("names", 0)))
+    cursor: str = Field("", exclude=True)
+
+    @computed_field
+    def initial(self) -> str:
+        return self.name[0]
+
+
+class Renamed(Approved):
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"by": data.get("by") or data["approver"]}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Customer, {"fullName": "ada", "cursor": "next"}),
+        (Customer, {"names": ["ada"]}),
+        (Customer, {"name": "ada", "initial": "a"}),
+        (Renamed, {"approver": "ada"}),
+        (Seal, {"type": "Seal", "by": "ada"}),
+        (RootModel[dict[str, int]], {"any": 1}),
+        (create_model("Open", __config__={"extra": "allow"}), {"any": 1}),
+    ],
+)
+def test_a_key_that_a_class_reads_is_not_refused(postroom, annotation, value):
+    echo = declare_echo(annotation)
+    assert isinstance(echo.result(echo.enqueue(value)), annotation)
+
+
+def test_a_result_keeps_the_keys_of_a_dict_unless_its_function_declares_a_class(postroom):
+    reply = {"by": "ada", "limit": Decimal(3)}
+    assert replay_step(tuple[Signature, Stamp], (reply, reply)) == (reply, Stamp("ada"))
+
+
+def test_extra_items_are_validated_and_arrive_from_another_program(postroom):
+    baskets = Queue("baskets", Basket)
+    assert baskets.codec.decode(b'{"count":1,"tea":1.10}') == {"count": 1, "tea": Decimal("1.10")}
+    with pytest.raises(WrongPayload, match="does not match its extra_items"):
+        queue_json_publish(baskets, {"count": 1, "tea": "green"})
+
+
+def test_an_extra_item_that_is_a_secret_is_encrypted(postroom):
+    vaults = Queue("vaults", Vault)
+    body = vaults.encode({"tea": "green"})
+    assert b"green" not in body
+    assert vaults.codec.decode(body)["tea"].get_secret_value() == "green"
+
+
+def test_a_tuple_arrives_from_a_partial_and_a_notification_but_not_in_a_queues_payload(postroom):
+    pairs, arrived = [(7, "news")], []
+    assign_queue("pairs")(lambda payload: arrived.append(payload))
+
+    def opted_out(topic: str) -> list[tuple[int, str]]:
+        return pairs
+
+    @flow
+    def campaign(run):
+        return [run.step(partial(opted_out, "news")), run.wait_for("more", timeout=60)]
+
+    flow_id = campaign.enqueue()
+    notify_flow(campaign, flow_id, "more", pairs)
+    queue_json_publish("pairs", pairs)
+    assert campaign.result(flow_id) == [pairs, pairs]
+    assert arrived == [[[7, "news"]]]
+
+
+def test_a_tuple_that_0_11_has_stored_stays_a_list():
+    shape = '{"list":{"0":{"list":{"1":"Decimal"}}},"types":{".0":{".1":"Decimal"}}}'
+    assert value_type(Any).decode(b'[[7,"1.5"]]', shape) == [[7, Decimal("1.5")]]

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from postroom import BatchWorker, Queue, RetryRule, Worker, assign_queue, cron
+from postroom import BatchWorker, Queue, RetryRule, Worker, assign_queue, cron, queue_json_publish
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
@@ -354,12 +354,13 @@ def test_using_is_accepted_only_with_once() -> None:
 
 
 def test_an_annotation_that_names_nothing() -> None:
+    @assign_queue("vague")
+    def work(event: "NoSuchType") -> None: ...  # type: ignore[name-defined]  # noqa: F821, UP037
+
     with pytest.raises(
         DeclarationError, match=r"annotations of .*work cannot be read: .*'NoSuchType' is not defined"
     ):
-
-        @assign_queue("vague")
-        def work(event: "NoSuchType") -> None: ...  # type: ignore[name-defined]  # noqa: F821, UP037
+        queue_json_publish("vague", {})
 
 
 @pytest.mark.parametrize(

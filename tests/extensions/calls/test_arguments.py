@@ -17,7 +17,9 @@ from django.utils.safestring import SafeString
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from postroom import NeedsNewerCode, flow, job, queue_json_publish, rewind_flow
+from postroom import NeedsNewerCode, flow, job, rewind_flow
+from postroom.base.wire.message import Message
+from postroom.base.wire.recorded_classes import RecordedClasses, value_type
 from postroom.core.runtime import runtime
 from postroom.errors import JobFailed, PostroomError, WrongPayload
 
@@ -73,7 +75,8 @@ def test_the_message_after_a_renamed_parameter_names_it_and_the_remedy(postroom,
 
 def test_the_extra_fields_of_another_publisher_are_ignored_at_once(postroom):
     deploy(refund_all)
-    queue_json_publish("refund", {"order": 7, "source": "webhook"})
+    message = Message("foreign", b'{"order": 7, "source": "webhook"}', {}, 0.0)
+    runtime.broker().publish("refund", [message], delay=0, timeout=1)
     assert postroom.drain().done == 1
 
 
@@ -210,6 +213,10 @@ def test_a_value_arrives_as_it_was_sent_or_is_refused_in_all_three_uses(postroom
     argument, result, step = (outcome(use, postroom, annotation, value) for use in (as_argument, as_result, as_step))
     assert argument in (value, REFUSED)
     assert result == argument
+    if isinstance(value_type(annotation), RecordedClasses):  # Only a step may have such an annotation.
+        assert argument is REFUSED
+        assert step in (value, REFUSED)
+        return
     # A finished step that has returned plain JSON hands it on even if it contradicts the annotation.
     assert step == argument or (
         argument is REFUSED and step == value == msgspec.json.decode(msgspec.json.encode(value))

@@ -82,7 +82,7 @@ def test_an_unpacked_typed_dict_with_an_unreadable_type_is_refused(postroom):
     def search(**filters: Unpack[Filters]) -> None: ...
 
     with pytest.raises(DeclarationError, match=r"search cannot be read.*Customer.*TYPE_CHECKING"):
-        job(search)
+        job(search).enqueue()
 
 
 def test_a_schedule_passes_no_keywords(postroom):

@@ -60,7 +60,9 @@ def test_the_worker_calls_the_function_with_the_arguments(postroom):
     send_invite.enqueue(user_id=8, language="de", copy=True)
     assert calls == []
     assert postroom.published(send_invite.queue) == [{"user_id": 7}, {"user_id": 8, "language": "de", "copy": True}]
-    queue_json_publish("send_invite", {"user_id": 9, "added_by_newer_code": 1})
+    with pytest.raises(WrongPayload, match=r"the key 'langauge' .* would be dropped"):
+        queue_json_publish("send_invite", {"user_id": 9, "langauge": "de"})
+    queue_json_publish("send_invite", {"user_id": 9})
     assert postroom.drain().done == 3
     send_invite(10)
     assert calls == [(7, "en", False), (8, "de", True), (9, "en", False), (10, "en", False)]
@@ -202,7 +204,6 @@ def test_a_job_can_be_the_step_of_a_flow(postroom):
 
 def with_connection(connection: Connection): ...
 def with_star(*ids: int): ...
-def with_unknown_name(user: "Missing"): ...  # noqa: F821, UP037
 def with_argument(day: int): ...
 def with_yield():
     yield
@@ -213,7 +214,6 @@ def with_yield():
     [
         (with_connection, {}, "with_connection.connection is a Connection, which cannot be decoded from JSON"),
         (with_star, {}, "variadic positional parameter 'ids'"),
-        (with_unknown_name, {}, "name 'Missing' is not defined"),
         (with_yield, {}, "is a generator"),
         (with_argument, {"every": "1h"}, "has a schedule, which passes no arguments"),
         (with_argument, {"max_attempt": 3}, "has no option 'max_attempt'.*max_attempts"),

@@ -8,6 +8,8 @@ from typing import Any, get_args
 
 from msgspec import inspect as schema
 
+from postroom.base.system.annotations import UNREADABLE, unreadable_annotations
+
 from .codec import is_built_by_hook, name_of
 from .pydantic_types import decoded_by_pydantic, mentions_pydantic
 from .records import is_pydantic
@@ -29,7 +31,8 @@ _INVALID_KEY_TYPES = (
 def find_decoding_problem(annotation: Any) -> str:
     """Returns a sentence that names the part of a payload type that cannot be decoded from JSON, or an empty string.
 
-    It inspects the type instead of trying sample values, which a validator might rightly refuse.
+    It inspects the type instead of trying sample values, which a validator might rightly refuse. Raises
+    UnreadableAnnotations.
     """
     if is_pydantic(annotation):
         return _find_model_problem(annotation)
@@ -42,8 +45,8 @@ def find_decoding_problem(annotation: Any) -> str:
     path = name_of(annotation) if inspect.isclass(annotation) else "the payload"
     try:
         type_info = schema.type_info(annotation)
-    except NameError as error:
-        return f"the annotations in {path} cannot be read: {error}; import that name outside `if TYPE_CHECKING`"
+    except UNREADABLE as error:
+        raise unreadable_annotations(path, error) from error
     return next(_find_problems(type_info, path, set()), "")
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any
 
-from postroom.base.system.annotations import signature, type_hint
+from postroom.base.system.annotations import UNREADABLE, signature, type_hint
 from postroom.errors import DeclarationError
 
 from .codec import BadBody, Codec, to_json
@@ -41,5 +41,5 @@ def _codec_of_parameter(function: Callable[..., Any], name: str) -> Codec[Any] |
         if find_decoding_problem(annotation):
             return None
         return Codec(annotation)
-    except NameError, TypeError, DeclarationError:
+    except (*UNREADABLE, TypeError, DeclarationError):
         return None

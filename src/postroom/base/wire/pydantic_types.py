@@ -71,10 +71,8 @@ def _needs_pydantic(annotation: Any, enclosing: tuple[Any, ...] = ()) -> bool:
     """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate. Raises
     DeclarationError for an alias that contains itself, which msgspec cannot read."""
     if any(annotation is outer for outer in enclosing):
-        raise DeclarationError(
-            f"the type alias {annotation} contains itself, which cannot be checked: write Any for the inner "
-            "occurrence, or use a dataclass"
-        )
+        alias = next(outer for outer in reversed(enclosing) if hasattr(outer, "__value__"))
+        raise DeclarationError(describe_recursive_alias(alias))
     if hasattr(annotation, "__get_pydantic_core_schema__") and annotation is not Secret:
         return True
     alias_target = getattr(annotation, "__value__", annotation)
@@ -85,10 +83,20 @@ def _needs_pydantic(annotation: Any, enclosing: tuple[Any, ...] = ()) -> bool:
     return any(_needs_pydantic(argument, (*enclosing, annotation)) for argument in get_args(alias_target))
 
 
+def describe_recursive_alias(alias: Any) -> str:
+    return (
+        f"the type alias {alias.__name__} contains itself, which cannot be checked: write Any for the inner "
+        "occurrence, or use a dataclass"
+    )
+
+
 def adapter_for_json(annotation: Any) -> Any:
-    """Returns pydantic's validator for a type, which reads bytes as msgspec writes them."""
+    """Returns pydantic's validator for a type, which reads bytes as msgspec writes them. Raises NameError if the
+    type names a class that does not exist yet."""
     pydantic = import_module("pydantic")
     try:
-        return pydantic.TypeAdapter(annotation, config=_BYTES_AS_BASE64)
+        adapter = pydantic.TypeAdapter(annotation, config=_BYTES_AS_BASE64)
     except pydantic.PydanticUserError:  # It has a configuration of its own.
-        return pydantic.TypeAdapter(annotation)
+        adapter = pydantic.TypeAdapter(annotation)
+    adapter.rebuild()  # It does nothing if the type is complete.
+    return adapter

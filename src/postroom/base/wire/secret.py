@@ -17,7 +17,6 @@ from .records import attributes_of
 
 SET_A_KEY: Final = "set encryption_keys (POSTROOM_ENCRYPTION_KEYS) to a key from Fernet.generate_key()"
 
-_annotated_types: Final = lru_cache(1000)(field_types)
 _RECORD_MARKERS: Final = (
     "__struct_fields__",
     "__dataclass_fields__",
@@ -117,7 +116,7 @@ def _field_types(cls: Any) -> list[Any]:
     if hasattr(cls, "model_fields"):
         return [field.annotation for field in cls.model_fields.values()]
     if any(hasattr(cls, name) for name in _RECORD_MARKERS):
-        return _annotated_types(cls)
+        return field_types(cls)
     return []
 
 

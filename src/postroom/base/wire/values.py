@@ -29,6 +29,7 @@ from .reply import WrongReply, check_result, encode_result, refuse_repetitive
 from .round_trip.changes import ChangeKind, ValueChange
 from .round_trip.comparison import compare, is_builtin
 from .round_trip.expected import ExpectedType
+from .round_trip.extra_items import add_extra_items
 from .round_trip.restoring import note_types, read_scalar, scalar_name
 
 MAX_RECORDING_ROUNDS: Final = 10
@@ -38,6 +39,10 @@ _decode_untyped: Final = Codec[Any](Any).decode
 _PLAIN: Final = (str, int, float, bool, type(None))
 _RECORDED: Final = (ChangeKind.BASE_CLASS, ChangeKind.OTHER_MEMBER, ChangeKind.OTHER_RECORD)
 """The changes of a result that are undone by recording a class."""
+_CONVERSIONS: Final = (ChangeKind.CONVERTED, ChangeKind.DROPPED_FIELD)
+"""The changes of a result that its function asks for, by declaring another class."""
+_ALL_KEYS: Final = "all_keys"
+"""The key of a shape which says that the value's TypedDicts have keys that their classes do not name."""
 _TYPES: Final = "types"
 """The key of a shape that has the note of ``restoring``."""
 _NAMES_IN_SHAPES: Final = {"PurePath": "Path", "bytearray": None, "str": None}
@@ -180,6 +185,9 @@ class ValueType:
         body, shape = self.encode_unchecked(value, max_bytes, subject)
         try:
             note, changes = self._undo_changes(value, body, shape)
+            if any(change.kind is ChangeKind.DROPPED_ITEM for change in changes):
+                shape = msgspec.json.encode(msgspec.json.decode(shape or "{}") | {_ALL_KEYS: True}).decode()
+                note, changes = self._undo_changes(value, body, shape)
             if note or changes:
                 recorded = self._record_classes(value, body, shape, max_bytes)
                 if recorded != (body, shape):
@@ -188,7 +196,7 @@ class ValueType:
         except BadBody as error:
             raise WrongReply(f"{subject} cannot be read back: {error}") from error
         for change in changes:
-            if change.kind is not ChangeKind.CONVERTED:  # The function's own annotation asks for that class.
+            if change.kind not in _CONVERSIONS:
                 raise Unfaithful(f"in {subject}, {change.describe_error()}", value, body)
         return body, _with_note(shape, note)
 
@@ -292,7 +300,9 @@ class ValueType:
     def _decode_with_classes(self, body: bytes, shape: str) -> Any:
         value = self._decode(body, shape)
         if shape and exact_classes.read_records(shape):
-            return exact_classes.restore(value, body, shape, self._expected)
+            value = exact_classes.restore(value, body, shape, self._expected)
+        if f'"{_ALL_KEYS}":' in shape and _ALL_KEYS in msgspec.json.decode(shape):
+            add_extra_items(value, _decode_untyped(body), self._expected, lambda items, _: items)
         return value
 
     def _decode(self, body: bytes, shape: str) -> Any:
@@ -317,6 +327,9 @@ class UncheckedType(ValueType):
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
         if self.annotated is ANY:
             return ANY.encode(value, max_bytes, subject)
+        if is_builtin(value) or not self.annotated._expected.has_records:
+            with suppress(Unfaithful):
+                return ANY.encode(value, max_bytes, subject)
         body, shape = self.encode_unchecked(value, max_bytes, subject)
         if is_builtin(value):
             return body, shape
@@ -358,8 +371,8 @@ def _note_in(shape: str) -> Any:
 
 
 def result_type(function: Callable[..., Any]) -> ValueType:
-    """Returns the type of a job's kept result. Raises NameError and DeclarationError. The metadata of ``Annotated``
-    counts only if the type cannot be read without it, as a union with a discriminator."""
+    """Returns the type of a job's kept result. Raises ``UNREADABLE`` and DeclarationError. The metadata of
+    ``Annotated`` counts only if the type cannot be read without it, as a union with a discriminator."""
     try:
         return ValueType(type_hint(function, "return"))
     except DeclarationError:
@@ -381,8 +394,8 @@ ANY: Final = ValueType(Any)
 
 
 def shape_of(value: Any) -> Any:
-    """Returns what ``apply_shape`` needs to rebuild a value from its JSON, or None if JSON keeps it as it is. Tuples
-    become lists, and objects with fields become dicts."""
+    """Returns what ``apply_shape`` needs to rebuild a value from its JSON, or None if JSON keeps it as it is. A tuple
+    needs the note of ``restoring``, and objects with fields become dicts."""
     cls = type(value)
     if cls in _PLAIN:
         return None
@@ -472,6 +485,6 @@ def with_attributes(data: Any, typed_value: Any) -> Any:
     """Returns parsed JSON in which the objects also behave like their counterparts in ``typed_value``."""
     if isinstance(data, dict) and not isinstance(typed_value, dict):
         return TypedDictionary(data, typed_value)
-    if isinstance(data, list) and isinstance(typed_value, list | tuple):
-        return [with_attributes(*pair) for pair in zip(data, typed_value, strict=True)]
+    if isinstance(data, list | tuple) and isinstance(typed_value, list | tuple):
+        return type(data)(map(with_attributes, data, typed_value, strict=True))
     return data

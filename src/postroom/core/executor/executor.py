@@ -288,6 +288,7 @@ def _declare(startup: Startup) -> Declared:
     for extension in extensions.select(Extension.declare):
         for name in startup.queues:
             extension.declare(name)
+    registry.read_annotations()
     assignments = registry.assignments()
     for name, assignment in assignments.items():
         for extension in extensions.select(Extension.check, assignment.extensions):

@@ -199,7 +199,7 @@ def content_of_stored(route: Route[Any], payload: Any, headers: Headers, *, vers
         payload = route.upgrade(parse(to_json(payload)), version)
     calls = registry.find_calls(route)
     if calls is None:
-        return Content(route.encode(payload), headers)
+        return Content(route.encode(payload, is_stored=True), headers)
     return calls.content_of_stored(payload, headers)
 
 

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any, ClassVar, Protocol, TypeVar, cast, get_args, get_origin
 
 from msgspec import UNSET, Struct, UnsetType, structs
@@ -11,7 +11,13 @@ from msgspec import UNSET, Struct, UnsetType, structs
 from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, Tick, parse_schedule
-from postroom.base.system.annotations import signature, type_hint, unreadable_annotations, without_metadata
+from postroom.base.system.annotations import (
+    UNREADABLE,
+    signature,
+    type_hint,
+    unreadable_annotations,
+    without_metadata,
+)
 from postroom.base.system.durations import Duration
 from postroom.base.text.advice import RELEVANT_OPTIONS, DeclaredBy, OptionPlace, QueueTraits
 from postroom.base.wire import headers as h
@@ -23,6 +29,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 from . import class_attributes
+from .declared_payload import DeclaredPayload
 from .declaring import SourceLine, declares, here, refuse_declaration
 from .handler_classes import BatchWorker, Worker
 from .key_sources import key_rules_of
@@ -333,14 +340,19 @@ def _schedule(queue: Queue[Any], every: str | float | timedelta | ScheduleTimes,
         schedule = parse_schedule(every, missed)
     except DeclarationError as error:
         raise DeclarationError(f"queue {queue.name!r}: {error}") from None
-    if not accepts_ticks(queue.payload):
-        raise DeclarationError(
-            f"queue {queue.name!r} carries {name_of(queue.payload)}, and a schedule publishes Tick: give the schedule"
-            " a queue of its own, whose handler publishes here"
-        )
+    queue.declared_payload.check(partial(_check_accepts_ticks, queue.name))
     if queue.order is not None:
         raise DeclarationError(f"queue {queue.name!r} has order_by, and the jobs of a schedule have no key")
+    queue.has_schedule = True
     return schedule
+
+
+def _check_accepts_ticks(queue: str, payload: Any) -> None:
+    if not accepts_ticks(payload):
+        raise DeclarationError(
+            f"queue {queue!r} carries {name_of(payload)}, and a schedule publishes Tick: give the schedule"
+            " a queue of its own, whose handler publishes here"
+        )
 
 
 def register(assignment: Assignment) -> None:
@@ -416,34 +428,43 @@ def _check_arguments(function: Any, *placeholders: None) -> None:
         ) from None
 
 
-def resolve_queue(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
+def resolve_queue(queue: Queue[Any] | str, target: Any, read_type: Callable[[], Any] | None = None) -> Queue[Any]:
     """Returns the handler's queue, and declares it if only a new name is given. A queue without a payload type gets
-    the handler's. Raises DeclarationError if the payload types of queue and handler differ."""
-    payload_type = _payload_type(target)
+    the handler's. Raises DeclarationError if the payload types of queue and handler differ. ``read_type`` returns
+    the handler's, unless that is its first annotation."""
+    if read_type is None:
+        if not inspect.isclass(target):
+            _check_arguments(target, None)
+        read_type = partial(_payload_type, target)
     existing_queue: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
     if existing_queue is None or (isinstance(queue, str) and not existing_queue.place.conflicts_with(here())):
-        return Queue(str(queue), payload_type)
-    if existing_queue.payload is Any:
-        existing_queue.codec = Codec(payload_type)
-        for key in existing_queue.keys:
-            key.check(payload_type)
-    elif payload_type is not Any and without_metadata(payload_type) != without_metadata(existing_queue.payload):
-        raise DeclarationError(
-            f"{target.__qualname__} consumes {payload_type!r}, but queue {existing_queue.name!r} "
-            f"carries {existing_queue.payload!r}"
-        )
+        return Queue(str(queue), DeclaredPayload(lambda: Codec(read_type()), target))
+    read_codec = partial(_common_codec, existing_queue.name, existing_queue.declared_payload, target, read_type)
+    existing_queue.set_payload(DeclaredPayload(read_codec, target))
     return existing_queue
+
+
+def _common_codec(queue: str, of_queue: DeclaredPayload, target: Any, read_type: Callable[[], Any]) -> Codec[Any]:
+    """Returns the codec for a queue's type, or else for that of its handler. Raises DeclarationError."""
+    codec = of_queue.codec()
+    payload_type = read_type()
+    if codec.type is Any:
+        return Codec(payload_type)
+    if payload_type is not Any and without_metadata(payload_type) != without_metadata(codec.type):
+        raise DeclarationError(
+            f"{target.__qualname__} consumes {payload_type!r}, but queue {queue!r} carries {codec.type!r}"
+        )
+    return codec
 
 
 def _payload_type(target: Any) -> Any:
     """Returns the payload type in a function's first annotation or a class's generic base, or Any. Raises
-    DeclarationError if a function cannot take one argument, or its annotation cannot be resolved."""
+    UnreadableAnnotations."""
     if not inspect.isclass(target):
-        _check_arguments(target, None)
         first_parameter = next(iter(signature(target).parameters), "")
         try:
             annotation = type_hint(target, first_parameter, include_extras=True)
-        except NameError as error:
+        except UNREADABLE as error:
             raise unreadable_annotations(target.__qualname__, error) from error
         # The metadata of a pydantic type, such as the discriminator of a union, says how to decode it.
         return annotation if mentions_pydantic(annotation) else without_metadata(annotation)

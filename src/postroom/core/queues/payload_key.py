@@ -12,6 +12,7 @@ from postroom.base.wire.secret import mentions_secret, watch_reads
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD, KeySource
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
+from .declared_payload import DeclaredPayload
 from .key_fields import annotation_of, can_be_key, field_value, key_field, typed_items
 
 type KeyOption[P] = str | tuple[str, ...] | Callable[[P], object]
@@ -24,7 +25,7 @@ class PayloadKey:
     """Extracts a key from payloads. ``option`` names the queue's option in error messages. Raises
     DeclarationError."""
 
-    def __init__(self, queue: str, option: str, by: KeyOption[Any], payload: Any) -> None:
+    def __init__(self, queue: str, option: str, by: KeyOption[Any], payload: DeclaredPayload) -> None:
         self._queue = queue
         self._option = option
         self._function: Callable[[Any], object] | None = None
@@ -37,7 +38,7 @@ class PayloadKey:
             self._fields = tuple(by)
         self.name: str = ",".join(self._fields) if self._fields else getattr(by, "__qualname__", type(by).__name__)
         """The name of the fields or the function."""
-        self.check(payload)
+        payload.check(self.check)
 
     def check(self, payload: Any) -> None:
         """Raises DeclarationError if the type ``payload`` is known to lack one of the key's fields, or if no value of

@@ -8,7 +8,9 @@ a crash or failover of PostgreSQL. Batch handlers cannot have limits, ``fair_by`
 import inspect
 import re
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property, partial
 from inspect import markcoroutinefunction
 from typing import (
     TYPE_CHECKING,
@@ -34,6 +36,7 @@ from postroom.base.wire.message import Content, Message
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
+from .declared_payload import DeclaredPayload
 from .declaring import SourceLine, calling_line, declares, here, refuse_declaration
 from .option_table import DEFAULTS, Api, option_names
 from .payload_key import KeyOption, PayloadKey, check_field
@@ -41,7 +44,7 @@ from .specification import Specification
 
 DEBOUNCE_MAX_FACTOR: Final = 10
 
-
+_ANY_PAYLOAD: Final = DeclaredPayload(partial(Codec, Any))
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
 
 
@@ -111,24 +114,36 @@ class Route[P]:
             self.max_attempts = UNLIMITED_ATTEMPTS
         self.version: int = specification["version"]
         self.upgrade: Callable[[Any, int], Any] | None = specification["upgrade"]
-        self.codec: Codec[P] = Codec(Any)
+        self.declared_payload = _ANY_PAYLOAD
+        self.has_schedule = False
         self.unique_by: PayloadKey | None = None
         self.uniqueness: Uniqueness | None = None
         self.expires: float = specification["expires"] or 0.0
         """The seconds after its due time at which an event expires by default, or 0 for never."""
 
     @staticmethod
-    def of_job(queue: Queue[Any], job: str, payload: Any, specification: Specification) -> Route[Any]:
+    def of_job(queue: Queue[Any], job: str, payload: DeclaredPayload, specification: Specification) -> Route[Any]:
         """Returns the route of a job on a shared queue. Raises DeclarationError."""
         if not _NAME.fullmatch(job):
             raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
         route: Route[Any] = Route(queue, job, specification)
         route._check_version()
-        route.codec = Codec(payload)
+        route.set_payload(payload)
         route._set_uniqueness()
-        for key in route.keys:
-            key.check(payload)
         return route
+
+    def set_payload(self, payload: DeclaredPayload) -> None:
+        """Gives the route the type of its payloads. Raises DeclarationError if that does not fit its keys."""
+        self.declared_payload = payload
+        with suppress(AttributeError):
+            del self.codec
+        for key in self.keys:
+            payload.check(key.check)
+
+    @cached_property
+    def codec(self) -> Codec[P]:
+        """Raises DeclarationError for a mistake in annotations that could not be read at the declaration."""
+        return self.declared_payload.codec()
 
     @property
     def retry_plan(self) -> RetryPlan:
@@ -198,13 +213,16 @@ class Route[P]:
         """Works like ``set_limits``, from async code."""
         return self.limit_sender.asend(self, options)
 
-    def encode(self, payload: Any) -> bytes:
-        """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
-        return self.check_size(self.codec.encode(self.name, payload))
+    def encode(self, payload: Any, *, is_stored: bool = False) -> bytes:
+        """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``. One that
+        a schedule has stored may have keys that the type no longer has."""
+        is_tick = self.has_schedule and _is_tick(payload)
+        return self.check_size(self.codec.encode(self.name, payload, may_drop_keys=is_stored or is_tick))
 
     def content(self, payload: Any) -> Content:
         """Does what ``encode`` does, and adds the header for the types that JSON would lose."""
-        body, note = self.codec.encode_noted(self.name, payload, is_call=False)
+        is_tick = self.has_schedule and _is_tick(payload)
+        body, note = self.codec.encode_noted(self.name, payload, is_call=False, may_drop_keys=is_tick)
         return Content(self.check_size(body), details_header(self.name, {}, 0, note) if note else {})
 
     def check_size(self, body: bytes) -> bytes:
@@ -266,7 +284,7 @@ class Route[P]:
             raise DeclarationError(
                 f"queue {name!r} has order_by, which runs every job of a key, one at a time: leave out unique_by"
             )
-        self.unique_by = PayloadKey(name, "unique_by", unique_by, self.payload)
+        self.unique_by = PayloadKey(name, "unique_by", unique_by, self.declared_payload)
         self.uniqueness = Uniqueness(keep, debounce, debounce_max or DEBOUNCE_MAX_FACTOR * debounce)
 
 
@@ -361,7 +379,9 @@ class Queue[P](Route[P]):
         options = self.specification
         self._check_name()
         self._check_version()
-        self.codec = Codec(payload)
+        if not isinstance(payload, DeclaredPayload):
+            payload = DeclaredPayload(partial(Codec, payload))
+        self.set_payload(payload)
         self.set_history(options)
         if options["order_by"] is not None:
             self.order = PayloadKey(self.name, "order_by", options["order_by"], payload)
@@ -416,11 +436,14 @@ class Queue[P](Route[P]):
 
     def set_history(self, specification: Specification) -> None:
         """Sets ``search_by``. Raises DeclarationError if the payload lacks one of the fields."""
-        # The paths have the names in the JSON. Only dataclasses and TypedDicts are sure to use the same.
-        if hasattr(self.payload, "__dataclass_fields__") or is_typeddict(self.payload):
-            for path in {*specification["search_by"]} - {"."}:
-                check_field(self.name, "search_by", path.partition(".")[0], self.payload)
+        self.declared_payload.check(partial(self._check_paths, specification["search_by"]))
         self.search_by = specification["search_by"]
+
+    def _check_paths(self, paths: tuple[str, ...], payload: Any) -> None:
+        # The paths have the names in the JSON. Only dataclasses and TypedDicts are sure to use the same.
+        if hasattr(payload, "__dataclass_fields__") or is_typeddict(payload):
+            for path in {*paths} - {"."}:
+                check_field(self.name, "search_by", path.partition(".")[0], payload)
 
     def _set_keys(self, limits: StartLimits) -> None:
         """Sets the key that ``limit`` and ``rate`` count, and the one that takes turns. Raises DeclarationError."""
@@ -432,11 +455,11 @@ class Queue[P](Route[P]):
         self.counts_unique_key = limit_by is not None and limit_by == unique_by and limits.at_once <= 1
         if limit_by is None or self.counts_unique_key:
             if fair_by is not None:
-                self.fair_by = PayloadKey(self.name, "fair_by", fair_by, self.payload)
+                self.fair_by = PayloadKey(self.name, "fair_by", fair_by, self.declared_payload)
             return
         if fair_by not in (None, limit_by):
             raise DeclarationError(f"queue {self.name!r}: the keys of limit_by take turns already; leave out fair_by")
-        tenant = PayloadKey(self.name, "limit_by", limit_by, self.payload)
+        tenant = PayloadKey(self.name, "limit_by", limit_by, self.declared_payload)
         if limits == UNLIMITED:
             self.fair_by = tenant
         else:
@@ -472,6 +495,8 @@ class Queue[P](Route[P]):
             )
 
     def __repr__(self) -> str:
+        if not self.declared_payload.is_read:
+            return f"Queue({self.name!r}, …)"
         return f"Queue({self.name!r}, {getattr(self.payload, '__name__', self.payload)})"
 
 
@@ -502,6 +527,11 @@ def _only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationErr
         f"its options, such as its rate, unless that line has run first: write {variable} = Queue({name!r}, …), "
         f"import that or put it above the job, and write @job(queue={variable})"
     )
+
+
+def _is_tick(payload: Any) -> bool:
+    """Returns whether this is the JSON of a schedule's ``Tick``, whose time the handler need not take."""
+    return isinstance(payload, dict) and list(payload) == ["due"]
 
 
 def _version_of(event: Message) -> int:

@@ -85,6 +85,19 @@ def queues() -> list[Queue[Any]]:
     return [queue for _, queue in sorted(current().registry.queues.items())]
 
 
+def routes() -> list[Route[Any]]:
+    """Returns all declared queues, and the routes of the jobs that share one."""
+    shared_jobs = [job for assignment in assignments().values() for job in assignment.jobs.values()]
+    return [*queues(), *(job.route for job in shared_jobs)]
+
+
+def read_annotations() -> None:
+    """Reads the annotations that could not be read at their declarations. Call it once the application is imported.
+    Raises DeclarationError."""
+    for route in routes():
+        route.declared_payload.codec()
+
+
 def assignments() -> dict[str, Assignment]:
     """Returns the assignments of the handlers that are imported already, keyed and sorted by their queue's name."""
     return dict(sorted(current().registry.assignments.items()))

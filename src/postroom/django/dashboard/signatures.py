@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, get_args, get_origin
 
 import msgspec
 
-from postroom.base.system.annotations import signature, type_hint, union_members
+from postroom.base.system.annotations import UNREADABLE, signature, type_hint, union_members
 from postroom.base.text.printable import json_escaped
 from postroom.base.wire.codec import BadBody, Codec, parse_exactly, to_json
 from postroom.base.wire.plain_arguments import find_wrong_argument
@@ -43,7 +43,7 @@ class ArgumentField:
         self._container = _CONTAINERS.get(parameter.kind)
         self.is_required = not self.has_default and self._container is None
         annotation: Any = Any
-        with suppress(NameError):  # A task's annotation may name what only type checkers import.
+        with suppress(*UNREADABLE):  # A task's annotation may name what only type checkers import.
             annotation = self._container or type_hint(function, self.name)
         self.type_name = "" if annotation is Any else _format_type(annotation)
         if annotation is Any and isinstance(parameter.default, bool):

@@ -12,8 +12,8 @@ from typing import Any, Final, NotRequired, get_args
 import msgspec
 
 from postroom.base.signals import Bury, NeedsNewerCode
+from postroom.base.system.annotations import UNREADABLE, type_hint, unreadable_annotations
 from postroom.base.system.annotations import signature as signature_of
-from postroom.base.system.annotations import type_hint, unreadable_annotations
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.call_details import SHAPES, details_in
@@ -22,6 +22,7 @@ from postroom.base.wire.decodable import find_decoding_problem
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.pydantic_types import arguments_type, decoded_by_pydantic
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
+from postroom.base.wire.unsupported_types import describe_unsupported
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import PublishOptions
 
@@ -68,7 +69,7 @@ def payload_fields(what: str, function: Callable[..., Any], signature: inspect.S
             )
     try:
         annotations = {name: type_hint(function, name, include_extras=True) for name in parameters}
-    except NameError as error:
+    except UNREADABLE as error:
         raise unreadable_annotations(what, error) from error
     return {
         name: annotations[name] if parameter.default is parameter.empty else NotRequired[annotations[name]]
@@ -81,7 +82,9 @@ def checked_type(what: str, function: Callable[..., Any], fields: Mapping[str, A
     payload = arguments_type(function.__name__, fields)
     try:
         problem = "" if decoded_by_pydantic(payload) else find_decoding_problem(payload)
-    except TypeError as error:
+    except (TypeError, RecursionError) as error:
+        if unsupported := describe_unsupported(payload):
+            raise DeclarationError(f"an annotation of {what} is not supported: {unsupported}") from error
         problem = str(error)
     if problem:
         possible_markers = [parameter.default for parameter in signature_of(function).parameters.values()]

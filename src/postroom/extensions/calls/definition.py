@@ -147,7 +147,7 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
     def content_of_stored(self, payload: Any, headers: Headers) -> Content:
         """Returns the content for a payload that a schedule has stored with these headers. It may have arguments
         that a deploy has removed since."""
-        return Content(self.route.encode(self._with_defaults(payload)), headers)
+        return Content(self.route.encode(self._with_defaults(payload), is_stored=True), headers)
 
     def tick_content(self) -> Content:
         return self.content((), {})

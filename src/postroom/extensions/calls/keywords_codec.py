@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final, NotRequired, Required, get_args, get_origin
 
-from postroom.base.system.annotations import annotated_fields, unreadable_annotations
+from postroom.base.system.annotations import UNREADABLE, annotated_fields, extra_items_type, unreadable_annotations
 from postroom.base.wire.call_details import SHAPES
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.pydantic_types import arguments_type
@@ -29,8 +29,10 @@ class KeywordsCodec(Codec[Any]):
         self._keyword_type = keyword_type
         self._codec_with = lru_cache(MAX_CACHED_CODECS)(self._new_codec)
 
-    def encode_noted(self, queue: str, payload: Any, *, is_call: bool) -> tuple[bytes, Any]:
-        return self._codec_for(payload).encode_noted(queue, payload, is_call=is_call)
+    def encode_noted(
+        self, queue: str, payload: Any, *, is_call: bool, may_drop_keys: bool = False
+    ) -> tuple[bytes, Any]:
+        return self._codec_for(payload).encode_noted(queue, payload, is_call=is_call, may_drop_keys=may_drop_keys)
 
     def restore(self, payload: Any, body: bytes, note: Any) -> Any:
         return self._codec_for(payload).restore(payload, body, note)
@@ -56,8 +58,9 @@ def codec_of_job(what: str, function: Callable[..., Any], signature: inspect.Sig
     fields = payload_fields(what, function, inspect.Signature([*named, keywords.replace(kind=keywords.KEYWORD_ONLY)]))
     keyword_type = fields.pop(keywords.name)
     if getattr(get_origin(keyword_type), "__name__", "") == "Unpack":  # of typing or of typing_extensions
-        fields |= _unpacked_fields(what, get_args(keyword_type)[0])
-        keyword_type = Any
+        (typed_dict,) = get_args(keyword_type)
+        fields |= _unpacked_fields(what, typed_dict)
+        keyword_type = extra_items_type(typed_dict) or Any
     checked_type(what, function, {**fields, keywords.name: keyword_type})
     return KeywordsCodec(checked_type(what, function, fields), keyword_type)
 
@@ -66,7 +69,7 @@ def _unpacked_fields(subject: str, typed_dict: Any) -> dict[str, Any]:
     """Returns the fields of a TypedDict, in a form that does not depend on its option ``total``."""
     try:
         fields = annotated_fields(typed_dict)
-    except NameError as error:
+    except UNREADABLE as error:
         raise unreadable_annotations(subject, error) from error
     for name in typed_dict.__optional_keys__:
         if get_origin(fields[name]) not in (Required, NotRequired):

@@ -1,7 +1,7 @@
 """Inspects the functions of steps: their identities, and the types of their arguments and results.
 
-Without an annotation, standard types such as times, decimals and sets arrive as they are, tuples become lists, and
-other objects are refused.
+Without an annotation, standard types such as times, decimals, tuples and sets arrive as they are, and other objects
+are refused.
 """
 
 import inspect
@@ -17,7 +17,7 @@ from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, TypeVar
 import msgspec
 
 from postroom.base.signals import NeedsNewerCode
-from postroom.base.system.annotations import signature, type_hint
+from postroom.base.system.annotations import UNREADABLE, signature, type_hint
 from postroom.base.wire.call_details import SHAPES
 from postroom.base.wire.recorded_classes import RecordedClasses, value_type
 from postroom.base.wire.reply import WrongReply, encode_result
@@ -154,7 +154,7 @@ def _parameter_type(function: Callable[..., Any], name: str) -> ValueType:
         if not is_vague(hint):
             hint = type_hint(function, name, include_extras=True)
         return ValueType(hint)
-    except NameError:
+    except UNREADABLE:
         return ANY
     except DeclarationError as error:
         if _signature(function).parameters[name].kind in _VARIADIC:
@@ -177,7 +177,7 @@ def result_type(function: Callable[..., Any]) -> ValueType:
 def _annotated_result_type(function: Callable[..., Any]) -> ValueType:
     try:
         hint = type_hint(function, "return", _MISSING)
-    except NameError as error:
+    except UNREADABLE as error:
         return RecordedClasses(Any, f"the return annotation of {name_of(function)} cannot be read: {error}")
     return ANY if hint is _MISSING else value_type(hint)
 
@@ -294,8 +294,9 @@ def _describe_unreadable(function: Callable[..., Any], names: Iterable[str]) -> 
     for name in names:
         try:
             type_hint(function, name)
-        except NameError as error:
-            return f"The annotation of {name!r} cannot be read ({error}): import it outside `if TYPE_CHECKING`"
+        except UNREADABLE as error:
+            remedy = ": import it outside `if TYPE_CHECKING`" if isinstance(error, NameError) else ""
+            return f"The annotation of {name!r} cannot be read ({error}){remedy}"
     return ""
 
 

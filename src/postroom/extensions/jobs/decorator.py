@@ -14,11 +14,13 @@ from postroom.base.system.annotations import name_after
 from postroom.base.system.annotations import signature as signature_of
 from postroom.base.text.advice import DeclaredBy, OptionPlace
 from postroom.base.wire import headers as h
+from postroom.base.wire.codec import Codec
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 from postroom.extend import (
     OPTIONS,
     Api,
+    DeclaredPayload,
     LimitOptions,
     Queue,
     QueueOptions,
@@ -238,13 +240,15 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     is_periodic = options.get("every") is not None
     subject = f"job {function.__qualname__}"
     arguments = Arguments(name, signature)
-    codec = codec_of_job(subject, function, signature) if arguments.takes_any_keyword else None
-    if codec is not None:
-        payload = codec.type
-    elif is_periodic and not signature.parameters:
-        payload = Any  # It gets the schedule's ticks.
-    else:
-        payload = payload_type(subject, function, signature)
+
+    def read_codec() -> Codec[Any]:
+        if arguments.takes_any_keyword:
+            return codec_of_job(subject, function, signature)
+        if is_periodic and not signature.parameters:
+            return Codec(Any)  # It gets the schedule's ticks.
+        return Codec(payload_type(subject, function, signature))
+
+    payload = DeclaredPayload(read_codec, function)
     declared_function = DeclaredFunction(function)
     handler = _handler(declared_function, arguments, is_once=bool(options.get("once")))
     shared = options.get("queue")
@@ -255,8 +259,6 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     else:
         specification = Specification.parse(Api.JOB, f"job {name!r}", options)
         assignment = assignment_on_shared(shared, name, payload, handler, specification)
-    if codec is not None:
-        assignment.route.codec = codec
     has_own_queue = any(OPTIONS[option].needs_own_queue for option in options)
     definition = JobDefinition(
         declared_function, arguments, assignment.route, has_own_queue=has_own_queue, is_periodic=is_periodic

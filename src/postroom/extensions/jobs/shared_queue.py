@@ -21,6 +21,7 @@ from postroom.errors import DeclarationError
 from postroom.extend import (
     USE_A_GROUP,
     Assignment,
+    DeclaredPayload,
     Queue,
     Route,
     Specification,
@@ -33,7 +34,7 @@ from postroom.extend import (
 
 
 def assignment_on_shared(
-    shared: object, name: str, payload: Any, handler: Any, specification: Specification
+    shared: object, name: str, payload: DeclaredPayload, handler: Any, specification: Specification
 ) -> Assignment:
     """Returns the assignment of a job on a shared queue, without registering it. Raises DeclarationError."""
     queue = _queue(shared, name)
@@ -81,7 +82,7 @@ def _check_can_share(queue: Queue[Any], job: str, specification: Specification) 
         raise DeclarationError(
             f"{preamble}, whose unique_by would let one job replace another: give unique_by to the job instead"
         )
-    if queue.payload is not Any and queue.name not in current().registry.assignments:
+    if queue.name not in current().registry.assignments and queue.payload is not Any:
         raise DeclarationError(f"{preamble}, but each job has arguments of its own: declare the queue without a type")
 
 

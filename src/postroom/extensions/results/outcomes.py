@@ -13,6 +13,7 @@ import msgspec
 
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.signals import Retry
+from postroom.base.system.annotations import UNREADABLE
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, job_in_id
@@ -293,5 +294,5 @@ def declared_result_type(function: Callable[..., Any] | None) -> ValueType:
         return ANY
     try:
         return result_type(function)
-    except NameError, DeclarationError:
+    except (*UNREADABLE, DeclarationError):
         return ANY

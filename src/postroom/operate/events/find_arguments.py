@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from postroom.base.masking import MASK
 from postroom.base.signals import NeedsNewerCode
-from postroom.base.system.annotations import type_hint
+from postroom.base.system.annotations import UNREADABLE, type_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse, to_json
 from postroom.base.wire.encryption import masked_json
@@ -155,7 +155,7 @@ def _argument_annotations(definition: JobDefinition, paths: Iterable[str]) -> di
 def _resolve_annotation(function: Callable[..., Any], name: str) -> Any:
     try:
         return type_hint(function, name)
-    except NameError:
+    except UNREADABLE:
         return Any
 
 

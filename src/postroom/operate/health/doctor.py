@@ -22,6 +22,7 @@ from postroom.base.version import VERSION
 from postroom.base.wire.decodable import find_decoding_problem
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry
+from postroom.core.queues.registry import read_annotations
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current, new_broker, settings
@@ -63,6 +64,7 @@ def diagnose_application() -> Iterator[Finding]:
             )
         else:
             load_application(app)
+            read_annotations()
             yield Finding.ok("application", f"{app} is imported")
         runtime.current().check_broker()
         app_settings = settings()

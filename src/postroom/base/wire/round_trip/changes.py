@@ -26,6 +26,10 @@ class ChangeKind(Enum):
     """Plain JSON arrives as a class of its union, although the union also allows it as it is."""
     OTHER_RECORD = auto()
     """A record of a union arrives as another record of it, which is not its base class."""
+    DROPPED_ITEM = auto()
+    """A key of a mapping does not arrive, because its TypedDict does not name it."""
+    DROPPED_FIELD = auto()
+    """A key of a mapping does not arrive, because the record that it becomes has no such field."""
     ORDER = auto()
     """A collection or a text arrives with the same elements in another order."""
     CONTENT = auto()
@@ -58,7 +62,8 @@ class ValidatedOwner(Struct, frozen=True):
 
 class ValueChange(Struct, frozen=True):
     """A part of a value that does not arrive as it was sent. ``field`` is its path for people, without positions
-    and keys, such as ``$.rows[*].price``."""
+    and keys, such as ``$.rows[*].price``. For a key that is dropped, ``sent`` is the key and ``arriving`` what
+    lacks it."""
 
     kind: ChangeKind
     path: Path
@@ -74,6 +79,16 @@ class ValueChange(Struct, frozen=True):
                 f"`{self.field}` would change when it is read, because validators and __post_init__ convert it "
                 "again: make them keep a value that they have already converted"
             )
+        if self.kind is ChangeKind.DROPPED_ITEM:
+            return (
+                f"{_name_key(self.sent)} at `{self.field}` would be dropped, because its TypedDict does not name it: "
+                "leave it out, add it to the class, or give the class extra_items="
+            )
+        if self.kind is ChangeKind.DROPPED_FIELD:
+            return (
+                f"{_name_key(self.sent)} at `{self.field}` would be dropped, because "
+                f"{type(self.arriving).__name__} has no such field: leave it out, or add it to the class"
+            )
         if self.kind in _REMEDIES:
             classes = f"{type(self.sent).__name__} would be read as {type(self.arriving).__name__}"
             return f"{classes} at `{self.field}`: {_REMEDIES[self.kind]}"
@@ -81,3 +96,8 @@ class ValueChange(Struct, frozen=True):
             f"`{self.field}` would change when it is read, because a validator or __post_init__ runs again, or "
             "because JSON cannot carry all of it: send the value that should arrive"
         )
+
+
+def _name_key(key: Any) -> str:
+    """Names a key only if it could be a field. Any other is data, which does not belong into a log."""
+    return f"the key {key!r:.80}" if isinstance(key, str) and key.isidentifier() else "a key"

@@ -5,7 +5,7 @@ from functools import cached_property, lru_cache
 from types import GenericAlias
 from typing import Any, Final, Literal, TypeVar, get_args, get_origin
 
-from postroom.base.system.annotations import union_members
+from postroom.base.system.annotations import extra_items_type, union_members
 from postroom.base.wire.records import field_annotations, field_names, without_parameters
 
 JSON_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
@@ -44,14 +44,25 @@ class ExpectedType:
 
     @cached_property
     def items(self) -> ExpectedType:
-        """The items of a collection, and the values of a mapping."""
+        """The items of a collection, the values of a mapping, and the extra items of a TypedDict."""
         annotations: list[Any] = []
         for member in self.members:
-            if _is_mapping(member):
+            if _is_typed_dict(get_origin(member) or member):
+                annotations += _extra_annotations(member)
+            elif _is_mapping(member):
                 annotations += get_args(member)[1:]
             elif get_origin(member) is not Literal:
                 annotations += get_args(member)[:1]
         return ExpectedType(*annotations)
+
+    @cached_property
+    def is_typed_dict(self) -> bool:
+        return any(_is_typed_dict(get_origin(member) or member) for member in self.members)
+
+    @cached_property
+    def extra_items(self) -> Any:
+        """The annotation of a TypedDict's extra items, or None if it has none."""
+        return next((annotation for member in self.members for annotation in _extra_annotations(member)), None)
 
     @cached_property
     def keys(self) -> ExpectedType:
@@ -73,6 +84,21 @@ class ExpectedType:
         for place in self._descend():
             classes |= place.classes
         return frozenset(classes)
+
+    @cached_property
+    def has_records(self) -> bool:
+        """Whether a record is named here, or at any depth below."""
+        return any(map(_is_record_class, self.reachable_classes))
+
+    @cached_property
+    def has_typed_dicts(self) -> bool:
+        """Whether a TypedDict is named here, or at any depth below."""
+        return any(place.is_typed_dict for place in self._descend())
+
+    @cached_property
+    def has_extra_items(self) -> bool:
+        """Whether a TypedDict with extra items is named here, or at any depth below."""
+        return any(place.extra_items is not None for place in self._descend())
 
     @cached_property
     def has_union_of_records(self) -> bool:
@@ -126,8 +152,14 @@ def _named_annotations(annotation: Any) -> Mapping[Any, Any]:
 def _inner_annotations(annotation: Any) -> list[Any]:
     cls: Any = get_origin(annotation) or annotation
     if _is_typed_dict(cls) or _is_record_class(cls):
-        return [*get_args(annotation), *field_annotations(cls).values()]
+        return [*get_args(annotation), *field_annotations(cls).values(), *_extra_annotations(cls)]
     return list(get_args(annotation))
+
+
+def _extra_annotations(annotation: Any) -> list[Any]:
+    cls = get_origin(annotation) or annotation
+    extra_items = extra_items_type(cls) if _is_typed_dict(cls) else None
+    return [] if extra_items is None else [extra_items]
 
 
 def _mentions_record(annotation: Any) -> bool:

@@ -7,11 +7,11 @@ a container is an object with these keys:
 
 * ``".name"`` or ``".0"`` has the note of one part, and ``"*"`` that of all parts.
 * ``"keys"`` has the note for the list of a mapping's keys.
-* ``"as"`` names the type of a set, or is ``"frozendict"``.
+* ``"as"`` names the type of a set, or is ``"frozendict"`` or ``"tuple"``. Release 0.11 ignores the last two.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -175,11 +175,15 @@ def _note_containers(
             for name, columns in fields.items()
         }
         return _without_empty_notes(notes)
-    context.findings.add(_have_same_steps(sent, arriving))
+    is_tuple = isinstance(sent[0], tuple) and not is_record(sent[0])
+    restores_tuple = is_tuple and type(arriving[0]) is list and _allows_tuple(expected)
+    context.findings.add(_have_same_steps(sent, arriving, tuple if restores_tuple else type(arriving[0])))
     is_set = isinstance(sent[0], set | frozenset)
     if isinstance(sent[0], _COLLECTIONS) and isinstance(arriving[0], set | frozenset):
         return _note_sets(sent, arriving, expected, is_changed=is_set and context.is_in_record and sent != arriving)
     note = {}
+    if restores_tuple:
+        note["as"] = "tuple"
     if is_set and isinstance(arriving[0], list) and expected.is_open:
         note["as"] = "set" if isinstance(sent[0], set) else "frozenset"
     if isinstance(sent[0], frozendict) and isinstance(arriving[0], dict) and expected.is_open:
@@ -194,6 +198,10 @@ def _note_containers(
         for step, parts in _parts_by_step(sent, arriving).items():
             note[f".{step}"] = _note(*parts, _expected_at(arriving[0], step, expected), context)
     return _without_empty_notes(note)
+
+
+def _allows_tuple(expected: ExpectedType) -> bool:
+    return expected.is_open or tuple in expected.classes
 
 
 def _without_empty_notes(note: dict[str, Any]) -> dict[str, Any] | None:
@@ -226,10 +234,10 @@ def _are_rows(sent: list[Any], arriving: list[Any]) -> bool:
     return set(map(type, keys)) == {str} and keys == list(sent[0]) * len(sent) == list(chain.from_iterable(arriving))
 
 
-def _have_same_steps(sent: list[Any], arriving: list[Any]) -> bool:
-    """Returns whether lists, tuples or dicts arrive in their own class, with the same length and the same keys."""
+def _have_same_steps(sent: list[Any], arriving: list[Any], restored_class: type) -> bool:
+    """Returns whether lists, tuples or dicts get their own class back, with the same length and the same keys."""
     cls = type(sent[0])
-    if cls not in (list, tuple, dict) or cls is not type(arriving[0]):
+    if cls not in (list, tuple, dict) or cls is not restored_class:
         return False
     if cls is dict:
         keys = list(chain.from_iterable(sent))
@@ -350,12 +358,22 @@ def restore_types(value: Any, data: Any, note: Any, expected: ExpectedType) -> A
     if "keys" in note and isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
         keys = restore_types(list(value), list(data), note["keys"], expected.key_list)
         value = dict(zip(keys, value.values(), strict=True))
+    if note.get("as") == "tuple" and isinstance(value, list) and _allows_tuple(expected):
+        return tuple(value)
     if note.get("as") == "frozendict" and isinstance(value, dict) and expected.is_open:
         return frozendict(value)
     if note.get("as") in _SETS and isinstance(value, list) and expected.is_open:
         with suppress(TypeError):  # The items were objects with fields.
             return _SETS[note["as"]](map(_hashable, value))
     return value
+
+
+def parts_with_data(value: Any, data: Any, expected: ExpectedType) -> Iterator[tuple[Any, Any, ExpectedType]]:
+    """Yields each part of a decoded value, with its place in the value's parsed JSON and its annotation."""
+    values = list(data.values()) if isinstance(data, dict) else data
+    for step, part in _parts(value).items():
+        part_data = _data_at(value, values if isinstance(step, int) else data, step)
+        yield part, part_data, _expected_at(value, step, expected)
 
 
 def _hashable(item: Any) -> Any:
