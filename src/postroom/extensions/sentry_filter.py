@@ -4,13 +4,13 @@ The SDK collects the variables of each frame, the parameters of each SQL stateme
 ``Extension``, because a report may precede the first hook: an enqueue can fail while it encodes its arguments.
 """
 
-import inspect
 import re
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
 from postroom.base.masking import job_secrets
+from postroom.base.system.annotations import signature
 from postroom.base.system.libraries import imported
 from postroom.base.url import masked
 from postroom.extend import is_own_package
@@ -48,7 +48,7 @@ def _filter_report(sdk: Any, report: Json, hint: Json) -> Json:
 def _attach_stack(sdk: Any, report: Json, options: Json) -> None:
     """Attaches the current stack to a message. The SDK would do that after all processors, with every variable."""
     current_stack = sdk.utils.current_stacktrace
-    accepted_options = inspect.signature(current_stack).parameters.keys() & options.keys()  # Version 2 takes more.
+    accepted_options = signature(current_stack).parameters.keys() & options.keys()  # Version 2 takes more.
     stack = current_stack(**{name: options[name] for name in accepted_options})
     stack["frames"] = [frame for frame in stack["frames"] if frame.get("module") != __name__]
     report["threads"] = {"values": [{"stacktrace": stack, "crashed": False, "current": True}]}
