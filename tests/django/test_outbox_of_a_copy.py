@@ -27,7 +27,10 @@ with transaction.atomic():
 """
 
 
-def test_only_new_jobs_run_in_a_copy_that_no_worker_has_seen(postgres_server: Postgres, tmp_path: Path) -> None:
+@pytest.mark.parametrize("adopts", [True, False])
+def test_nothing_runs_in_a_copy_until_it_is_adopted_or_discarded(
+    postgres_server: Postgres, tmp_path: Path, adopts: bool
+) -> None:
     def shop_with(name: str, template: str = "template1") -> Shop:
         (tmp_path / name).mkdir()
         shop = Shop(tmp_path / name, postgres_server.create(name, template), postgres_server)
@@ -44,12 +47,19 @@ def test_only_new_jobs_run_in_a_copy_that_no_worker_has_seen(postgres_server: Po
     staging = shop_with(copy, original)
     staging.runs(INVITE)
     with staging.running(sys.executable, str(PROJECT / "manage.py"), "postroom", "worker", cwd=staging.data):
-        eventually(guests)
         check = staging.python(str(PROJECT / "manage.py"), "postroom", "check")
         assert "manage.py postroom adopt --discard" in check.stdout
-        assert guests() == {"new@example.com"}
-        adopted = staging.manage("postroom", "adopt")
-        assert adopted == "adopted jobs in the outbox: 1, schedules of the Django admin: 1\n"
-        eventually(lambda: guests() == {"new@example.com", "outbox@example.com", "schedule@example.com"})
+        assert guests() == set()
+        summary = "jobs in the outbox: 2, schedules of the Django admin: 1"
+        if adopts:
+            assert staging.manage("postroom", "adopt") == f"adopted {summary}\n"
+            eventually(lambda: guests() == {"new@example.com", "outbox@example.com", "schedule@example.com"})
+        else:
+            assert staging.manage("postroom", "adopt", "--discard") == f"discarding {summary}\ndiscarded\n"
+            assert postgres_server.value("SELECT enabled FROM postroom_schedule", copy) is False
+            assert staging.manage("postroom", "adopt") == "nothing is held back\n"
+            staging.runs(INVITE.replace("new@", "later@"))
+            eventually(guests)
+            assert guests() == {"later@example.com"}
     for name in (original, copy):
         postgres_server.drop(name)

@@ -246,7 +246,7 @@ def application_store(vendor: str, own_rows_since: float = math.inf) -> Store:
     """Returns the store of the tables in the application's database. The rows of the outbox that were published at
     ``own_rows_since`` or later are known to be new."""
     is_old = "1 = 1" if own_rows_since == math.inf else f"published < {own_rows_since!r}"
-    disable = "UPDATE postroom_schedule SET enabled = false, next = NULL"
+    disable = "UPDATE postroom_schedule SET enabled = false WHERE enabled"
     work = (
         Work("jobs in the outbox", OUTBOX, is_old),
         *work_in_results(vendor, RESULTS),
