@@ -10,6 +10,7 @@ from postroom.base.databases.tables import MissingTables
 from postroom.brokers.base import Broker
 from postroom.core.relay.sources import relayed_sources
 from postroom.core.runtime.runtime import setting
+from postroom.errors import BrokerError
 
 
 def describe_held_back(store: Store, execute: Execute) -> str:
@@ -17,6 +18,15 @@ def describe_held_back(store: Store, execute: Execute) -> str:
     if reason := store.describe_copy(execute, setting("environment")):
         return reason
     return old_data.DESCRIPTION if _count_set_aside(store, execute) else ""
+
+
+def refuses_workers(broker: Broker) -> bool:
+    """Returns whether the broker is known to be a copy, or to be restored, so that its workers wait unseen."""
+    if broker.store is None:
+        return False
+    with suppress(BrokerError), broker.executing() as execute:
+        return bool(broker.store.describe_copy(execute, setting("environment")))
+    return False
 
 
 def has_work_set_aside(broker: Broker) -> bool:

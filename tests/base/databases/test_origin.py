@@ -139,6 +139,7 @@ def test_a_copy_starts_nothing_until_it_is_adopted_and_then_keeps_the_order(new_
     assert "postroom adopt" in check.out
     with staging.worker() as worker:
         wait_for_advice(worker)
+        assert "[no-consumers]" not in staging.project.command("check").out
         assert staging.ran() == set()
         assert staging.project.ok("adopt") == "adopted waiting jobs: 3\n"
         eventually(lambda: staging.ran() >= {"withdrawal", "replacement"}, worker)
@@ -179,7 +180,9 @@ def test_the_outbox_of_a_copy_is_held_back(new_site: NewSite, tmp_path: Path) ->
     staging.python(IN_TRANSACTION.format("new"))
     with staging.worker() as worker:
         wait_for_advice(worker)
-        assert "[held-back]" in staging.project.command("check").out
+        check = staging.project.command("check")
+        assert "[held-back]" in check.out
+        assert "[no-relay]" not in check.out
         assert staging.ran() == set()
         assert staging.project.ok("adopt") == "adopted jobs in the outbox: 2\n"
         eventually(lambda: staging.ran() == {"old", "new"}, worker)
@@ -276,6 +279,23 @@ def test_a_restore_that_is_under_way_is_a_copy(new_site: NewSite, postgres_serve
     assert staging.project.ok("adopt") == "adopted waiting jobs: 1\n"
 
 
+@pytest.mark.slow
+def test_a_waiting_worker_lets_a_restore_add_its_foreign_keys(new_site: NewSite, postgres_server: Postgres) -> None:
+    production = new_site()
+    production.python('charge.enqueue("first"); charge.with_options(delay=3600).enqueue("later")')
+    with production.worker() as worker:
+        eventually(production.ran, worker)
+        dump = postgres_server.dump(production.database)
+    foreign_key = re.compile(rb"ALTER TABLE ONLY \S+\s+ADD CONSTRAINT \S+ FOREIGN KEY .*;")
+    last_statements = foreign_key.findall(dump)
+    assert last_statements
+    staging = new_site()
+    postgres_server.load(staging.database, foreign_key.sub(b"", dump))
+    with staging.worker() as worker:
+        wait_for_advice(worker)
+        postgres_server.load(staging.database, b"\n".join(last_statements))
+
+
 @pytest.mark.medium
 def test_tables_without_an_origin_are_the_original(new_site: NewSite, postgres_server: Postgres) -> None:
     """Release 0.10 has recorded none."""
@@ -302,7 +322,9 @@ def test_what_release_0_11_has_set_aside_is_released(
     site.python('charge.enqueue("old")')
     postgres_server.execute(SET_ASIDE_BY_0_11, site.database)
     site.python('charge.enqueue("new")')
-    assert "[held-back]" in site.project.command("check").out
+    check = site.project.command("check")
+    assert "[held-back]" in check.out
+    assert "[no-consumers]" in check.out
     erasure = site.project.command("erase", "old", "--yes")
     assert (erasure.status, "postroom adopt" in erasure.out + erasure.err) == (1, True)
     assert "waiting jobs: 1" in site.project.ok("adopt", *([] if adopts else ["--discard"]))

@@ -38,9 +38,11 @@ CURRENT: Final = "SELECT id, keys_from FROM postroom.epoch WHERE xmin = xid::xid
 _ENDED: Final = f"NOT EXISTS ({CURRENT})"
 
 # Each statement tests the epoch again, because another process may have had the lock first. The first one waits for
-# the transactions that have locked a session.
+# the transactions that have locked a session. The subscriptions are not left to their foreign key, which a restore
+# adds last, and cannot add if a session is missing.
 _DISCARD: Final = (
     f"SELECT FROM postroom.sessions WHERE {_ENDED} FOR UPDATE",
+    f"DELETE FROM postroom.subscriptions WHERE {_ENDED}",  # noqa: S608
     f"DELETE FROM postroom.claims WHERE {_ENDED}",  # noqa: S608
     f"DELETE FROM postroom.positions WHERE {_ENDED}",  # noqa: S608
 )

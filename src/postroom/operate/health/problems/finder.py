@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import structs
 
+from postroom.base.databases import old_data
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import BACKLOGS, Problem, broker_problem, cannot_check, headline, with_cause
@@ -21,6 +22,7 @@ from postroom.errors import PostroomError
 from postroom.operate.events.audit import AuditEntry, latest_pauses
 from postroom.operate.health import queue_state, service_checks
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues_in_broker
+from postroom.operate.held_back import refuses_workers
 
 from . import failures, flows, queues, schedules
 from .alerts import find_undelivered_alerts
@@ -43,6 +45,10 @@ EFFECTS_OF_REFUSED_WRITES: Final = frozenset(
     {CheckState.NO_CONSUMERS, CheckState.NO_ANSWER, CheckState.STUCK, CheckState.SCHEDULE_LATE}
 )
 """The states that follow if the broker refuses writes. They are then left out, as they would hide the cause."""
+EFFECTS_OF_COPY: Final = frozenset(
+    {CheckState.NO_RELAY, CheckState.OUTBOX_LATE, CheckState.SCHEDULE_LATE, CheckState.FLOWS_WAITING}
+)
+"""The states that follow while a copy of a database holds back its work. They are left out too."""
 
 
 class ProblemFinder:
@@ -101,9 +107,8 @@ class ProblemFinder:
         if listing is not None:
             with _report_read_error("delivery of alerts", problems):
                 problems += self._alerts_cache.get(lambda: find_undelivered_alerts(self._broker))
-        if any(problem.state is CheckState.NO_WRITES for problem in problems):
-            problems = [problem for problem in problems if problem.state not in EFFECTS_OF_REFUSED_WRITES]
-        return worst_first(problems)
+        effects = self._find_effects(problems)
+        return worst_first([problem for problem in problems if problem.state not in effects])
 
     def error_examples(self, listing: QueueListing) -> dict[str, dict[str, str]]:
         """Returns a real error for the ``errors`` of the problems that were last found, by queue and signature. These
@@ -205,6 +210,19 @@ class ProblemFinder:
                 gap += " (the setting management)"
             gaps.append(gap)
         return "; ".join([*gaps, *self._broker.unchecked_hazards()])
+
+    def _find_effects(self, problems: list[Problem]) -> set[CheckState]:
+        """Returns the states that only follow from a database that refuses writes, or that is a copy."""
+        effects: set[CheckState] = set()
+        for problem in problems:
+            if problem.state is CheckState.NO_WRITES:
+                effects |= EFFECTS_OF_REFUSED_WRITES
+            # What release 0.11 has set aside stops no other work.
+            elif problem.state is CheckState.HELD_BACK and problem.what != old_data.DESCRIPTION:
+                effects |= EFFECTS_OF_COPY
+                if refuses_workers(self._broker):
+                    effects |= EFFECTS_OF_REFUSED_WRITES
+        return effects
 
     def _find_in_former_queues(self, listing: QueueListing) -> list[Problem]:
         """Returns the problems of abandoned queues that only the metrics name: a deploy has removed their jobs, and
