@@ -32,7 +32,8 @@ To declare a queue
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``routes`` lists them all.
     ``find_assignment`` and ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules
-    belong to the application, and ``import_job_module`` imports one of the former.
+    belong to the application, and ``import_job_module`` imports one of the former. ``claim_former_addresses``
+    records the option ``formerly``.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
     ``plain_message_of``, ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``,
@@ -134,6 +135,7 @@ lazy from postroom.core.queues.dead_letter import on_buried
 lazy from postroom.core.queues.declared_payload import DeclaredPayload
 lazy from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
 lazy from postroom.core.queues.discovery import import_job_module, job_modules
+lazy from postroom.core.queues.former_names import claim_former_addresses
 lazy from postroom.core.queues.handler_classes import BatchWorker, Worker
 lazy from postroom.core.queues.merging import USE_A_GROUP, inherit_options, merge_jobs
 lazy from postroom.core.queues.middleware import ConsumeMiddleware, around_consume

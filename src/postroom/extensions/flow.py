@@ -32,6 +32,7 @@ from postroom.extend import (
     Scope,
     Specification,
     accepts_ticks,
+    claim_former_addresses,
     current_attempt,
     declares,
     declaring_function,
@@ -103,6 +104,9 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         name: The name of the flow and of its queue, instead of ``queue``.
 
     Other Parameters:
+        formerly: The flow's previous name, or a list of them. The flows that were enqueued under such a name finish
+            there, with this function. ``status``, ``result``, ``cancel`` and ``notify_flow`` find them. It cannot be
+            combined with a limit or a rate, which would count each name separately.
         max_crashes: A flow or a parallel step fails permanently after it has crashed this many processes. The default
             is 3.
         expires: After this many seconds, a flow that has not begun is discarded. One that has begun does not expire.
@@ -148,6 +152,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     total_rate: str | UnsetType | None = UNSET
     expires: float | timedelta | UnsetType | None = UNSET
     retry_for: float | timedelta | UnsetType | None = UNSET
+    formerly: str | Sequence[str] | None = None
 
     def __post_init__(self) -> None:
         self.check_queue(self.queue)
@@ -166,7 +171,11 @@ class DeclareFlow(HandlerDecorator, frozen=True):
                 )
                 specification = self.specify(name)
                 queue = self._queue(name, specification, target, arguments)
-                self._declare(queue, specification, target, arguments)
+                former_names = _former_names(queue, specification)
+                job = self._declare(queue, specification, target, arguments, former_names)
+                for former_name in former_names:
+                    self._declare_former(former_name, queue, specification, target, arguments)
+                add_methods(job)
             except DeclarationError as error:
                 refuse_declaration(error)
         return cast(FlowFunction[RunType, P, R], target)
@@ -187,13 +196,28 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             options = arguments.translate(options)
         return Queue(name, DeclaredPayload(lambda: Codec(read_type()), target), **options)
 
+    def _declare_former(
+        self,
+        name: str,
+        present: Queue[Any],
+        specification: Specification,
+        target: Callable[..., Any],
+        arguments: FlowArguments,
+    ) -> None:
+        """Declares the flow again under a former name, where its checkpoints are. Only the present name has the
+        schedule."""
+        queue: Queue[Any] = Queue(name, present.declared_payload, **present.specification.given)
+        without_schedule = specification.replace(formerly=None, every=None, missed="latest")
+        self._declare(queue, without_schedule, target, arguments, former_names=[name])
+
     def _declare(
         self,
         queue: Queue[Any],
         specification: Specification,
         target: Callable[..., Any],
         arguments: FlowArguments,
-    ) -> None:
+        former_names: list[str],
+    ) -> JobDefinition:
         name = queue.name
         declared_function = DeclaredFunction(target)
         is_async = _is_async(target)
@@ -219,21 +243,28 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         handler.using = self.using
         # A flow applies these two options itself, so the executor must not.
         for_executor = specification.replace(using=None, keep_results=None)
+        companions = [steps_queue(name), signals_queue(name)]
+        is_former = name in former_names
+        for former_name in [] if is_former else former_names:
+            companions += [former_name, steps_queue(former_name), signals_queue(former_name)]
         assignment = make_assignment(
             queue,
             handler,
             for_executor.replace(retry_rules=rules),
             DeclaredBy.JOB,
-            extensions=("flows",) if self.every is None else ("periodic_flows", "flows"),
-            companions=(steps_queue(name), signals_queue(name)),
+            extensions=("flows",) if specification["every"] is None else ("periodic_flows", "flows"),
+            companions=tuple(companions),
             role=QueueRole.FLOW,
             option_place=OptionPlace.FLOW,
         )
-        is_periodic = assignment.schedule is not None and arguments.by_name
+        is_periodic = self.every is not None and arguments.by_name
         job = JobDefinition(
             declared_function, arguments, assignment.route, has_own_queue=True, is_periodic=is_periodic, is_flow=True
         )
-        register(structs.replace(assignment, calls=job))
+        assignment = structs.replace(assignment, calls=job)
+        if not is_former:
+            claim_former_addresses(assignment)
+        register(assignment)
         retention = specification["keep_results"]
         definition = Definition(
             job=job,
@@ -247,7 +278,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         )
         _declare_steps(for_executor, definition)
         _declare_signals(specification, name)
-        add_methods(job)
+        return job
 
 
 class _FlowDecorator[**P](Protocol):
@@ -290,6 +321,19 @@ def _check(decorator: DeclareFlow, target: Any) -> None:
         )
     if not signature(target).parameters:
         raise _takes_no_run(name)
+
+
+def _former_names(queue: Queue[Any], specification: Specification) -> list[str]:
+    """Returns the other names in a flow's ``formerly``. Raises DeclarationError."""
+    names = [name for name in dict.fromkeys(specification["formerly"] or ()) if name != queue.name]
+    if any("/" in name for name in names):
+        raise DeclarationError(f"flow {queue.name}: flows share no queue, so give formerly a name without '/'")
+    if names and queue.throttle is not None:
+        raise DeclarationError(
+            f"flow {queue.name} has a limit or a rate, so it cannot have formerly: flows finish under their old "
+            f'name, which would be counted separately. Keep that name with @flow("{names[0]}")'
+        )
+    return names
 
 
 def _takes_no_run(name: str) -> DeclarationError:

@@ -44,7 +44,7 @@ EXPECTED = {
     "rate": (4, lambda stage: min(gaps(stage)) > 0.9, None),
 }
 TESTED_BELOW = {"queue", "once", "using", "unique_by", "max_bytes", "version", "upgrade", "keep_results", "every"}
-TESTED_WITH_JOBS = {"expires"}
+TESTED_WITH_JOBS = {"formerly", "expires"}
 OF_KEYS = {"fair_by", "priorities", "keep", "debounce", "debounce_max"}
 """These only change the order of the queue's events, or go with ``unique_by``. See ``test_job_keys``."""
 OF_THE_QUEUE = {

@@ -20,6 +20,7 @@ from postroom.errors import DeclarationError
 MAX_SEARCH_FIELDS: Final = 10
 
 _GROUP_NAME: Final = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
+_FORMER_NAME: Final = re.compile(r"\w[\w.-]{0,99}(/\w[\w.-]{0,99})?", re.ASCII)
 _RULES_EXAMPLE: Final = "{ValueError: RetryRule(max_attempts=1)}"
 
 Parser = Callable[[str, Any], Any]
@@ -140,6 +141,19 @@ def group(label: str, value: Any) -> str:
         return value
     expected = "one name of up to 100 letters, digits, '_', '.' and '-', which does not begin with '.' or '-'"
     raise _invalid(label, value, expected)
+
+
+def former_names(label: str, value: Any) -> tuple[str, ...]:
+    names = [value] if isinstance(value, str) else value
+    if isinstance(names, list | tuple) and all(map(_is_former_name, names)):
+        return tuple(names)
+    raise _invalid(label, value, 'a name, "queue/name" for a job that has left a shared queue, or a list of these')
+
+
+def _is_former_name(name: object) -> bool:
+    if not isinstance(name, str) or not _FORMER_NAME.fullmatch(name):
+        return False
+    return not name.partition("/")[0].endswith((".dead", ".stream"))
 
 
 def database_alias(label: str, value: Any) -> str:

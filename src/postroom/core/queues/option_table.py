@@ -154,6 +154,18 @@ _TABLE: Final = (
         Merge.OWN,
         refusals={Api.TASK_BACKEND: "Django names queues by a backend's QUEUES and a task's queue_name"},
     ),
+    Option(
+        "formerly",
+        None,
+        parse.former_names,
+        Scope.ASSIGNMENT,
+        Merge.OWN,
+        refusals={
+            **dict.fromkeys((Api.QUEUE, Api.ASSIGN_QUEUE), "a queue keeps its name when its handler is renamed"),
+            Api.TASK_BACKEND: "Django finds a task by its path, so keep a task with the old name; or use @job",
+        },
+        needs_own_queue=False,
+    ),
     # Schedules. ``parse_schedule`` parses the two options together.
     Option(
         "every", None, parse.unchanged, Scope.ASSIGNMENT, Merge.OWN, refusals=_NO_SCHEDULE, also_for=(Api.CELERY,)

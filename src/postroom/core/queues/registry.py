@@ -1,5 +1,6 @@
 """Looks up the declared queues and their handlers."""
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from postroom.base.policy.retry_rule import deciding_error
@@ -9,6 +10,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import UnknownQueue, did_you_mean, job_is_on
 
 from .assign import Assignment, CallDefinition
+from .former_names import find_successor
 from .queue import Queue, QueueLike, Route
 
 DEFINITION: Final = "_postroom_definition"
@@ -58,6 +60,8 @@ def _find_route_of_shared_job(name: str) -> Route[Any]:
     routes: list[Route[Any]] = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
     if len(routes) == 1:
         return routes[0]
+    if (successor := find_successor(name, {})) is not None:
+        return successor.route
     hint = job_is_on(name, [route.name for route in routes])
     if not hint:
         remedy = f'if another program consumes it, declare it with Queue("{name}")'
@@ -89,6 +93,13 @@ def routes() -> list[Route[Any]]:
     """Returns all declared queues, and the routes of the jobs that share one."""
     shared_jobs = [job for assignment in assignments().values() for job in assignment.jobs.values()]
     return [*queues(), *(job.route for job in shared_jobs)]
+
+
+def former_names() -> Mapping[str, str]:
+    """Returns the present name of each job or flow that is imported already, by each entry of its ``formerly``. An
+    entry is a name, or ``queue/name``. ``find_successor`` says what becomes of a stored event."""
+    successors = list(current().registry.successors.values())
+    return {name: each.route.label for each in successors for name in each.specification["formerly"]}
 
 
 def read_annotations() -> None:

@@ -1,7 +1,7 @@
 """The decorator ``@job``, which declares a queue for the arguments of a function, and the function as its handler."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, Protocol, Unpack, overload
@@ -26,6 +26,7 @@ from postroom.extend import (
     QueueOptions,
     Scope,
     Specification,
+    claim_former_addresses,
     declaring_function,
     make_assignment,
     option_names,
@@ -49,6 +50,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     group: str | None
     priority: int
     queue: Queue[Any] | str | None
+    formerly: str | Sequence[str] | None
     timeout: float | timedelta | None
     concurrency: int | None
     processes: int | None
@@ -144,6 +146,9 @@ def job(name: Any = None, **options: Any) -> Any:
         queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
             the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
             limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
+        formerly: The job's previous name, or a list of them. Workers forward the calls that wait under such a name,
+            and ``status``, ``result`` and ``cancel`` find them. For a job that has left a shared queue, write
+            ``"queue/name"``. It cannot be combined with ``order_by``.
 
     Other Parameters: Schedules
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. One job is enqueued at each
@@ -264,6 +269,7 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
         declared_function, arguments, assignment.route, has_own_queue=has_own_queue, is_periodic=is_periodic
     )
     assignment = structs.replace(assignment, calls=definition)
+    claim_former_addresses(assignment)
     if shared is None:
         register(assignment)
     else:

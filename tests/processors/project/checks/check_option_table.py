@@ -43,6 +43,7 @@ def observe(queue):
         "expires": assignment.route.expires,
         "version": assignment.route.version,
         "upgrade": assignment.route.upgrade,
+        "formerly": tuple(address.queue for address in runtime.current().registry.successors),
     }
 
 
