@@ -103,11 +103,11 @@ def test_a_handler_in_the_place_of_its_queue_is_refused() -> None:
 
 
 def test_a_second_declaration_is_refused_with_both_places() -> None:
-    Queue("twice")
+    Queue("twice", int)
     with pytest.raises(
         DeclarationError, match=r"declared twice, at .*declarations\.py:\d+ and at .*declarations\.py:\d+;"
     ):
-        Queue("twice")
+        Queue("twice", int)
 
     @assign_queue("twice")
     def first(event: Any) -> None: ...

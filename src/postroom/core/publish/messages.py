@@ -104,6 +104,8 @@ def tenants_message_of(
 def plain_message_of(route: Route[Any], content: Content, options: PublishOptions) -> Message:
     """Does what ``message_of`` does, but keeps the id in the options whatever the tenant is."""
     headers = context_headers() | content.headers | _headers_of(route, options)
+    if route.knows_version and h.CALL not in headers:
+        headers[h.VERSION] = route.version
     event_id = options.event_id
     if event_id is None:
         event_id = new_id()
@@ -142,6 +144,8 @@ def messages_of(route: Route[Any], contents: Iterable[Content], options: Publish
     """Does what ``message_of`` does for many events, each of which gets a new id."""
     common_headers = _with_parent(route, None, context_headers() | _headers_of(route, options))
     contents = list(contents)
+    if route.knows_version and contents and h.CALL not in contents[0].headers:
+        common_headers[h.VERSION] = route.version
     ids = new_ids(len(contents))
     if job := _job_of(route, common_headers):
         ids = [id_for_job(job, event_id) for event_id in ids]

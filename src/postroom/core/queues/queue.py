@@ -113,6 +113,8 @@ class Route[P]:
         if self.retry_for is not None and "max_attempts" not in specification.given:
             self.max_attempts = UNLIMITED_ATTEMPTS
         self.version: int = specification["version"]
+        self.knows_version = "version" in specification.given
+        """Whether the version is a fact. A ``Queue`` that only names another service's job does not know it."""
         self.upgrade: Callable[[Any, int], Any] | None = specification["upgrade"]
         self.declared_payload = _ANY_PAYLOAD
         self.has_schedule = False
@@ -237,21 +239,21 @@ class Route[P]:
     def decode(self, event: Message) -> P:
         """Returns an event's payload, upgraded if it has an older version. Raises BadBody and NeedsNewerCode."""
         is_outdated = self.is_outdated(event)
-        payload = self._upgraded(event) if is_outdated else self.codec.decode(event.body)
+        payload = self.codec.convert(self.upgraded_data(event)) if is_outdated else self.codec.decode(event.body)
         if h.CALL_DETAILS not in event.headers:
             return payload
         body = to_json(payload) if is_outdated else event.body
         return self.codec.restore(payload, body, types_of(event))
 
-    def _upgraded(self, event: Message) -> P:
+    def upgraded_data(self, event: Message) -> Any:
+        """Returns what ``upgrade`` makes of an outdated event's JSON. Raises BadBody."""
         assert self.upgrade is not None
         version = _version_of(event)
         data = parse(event.body)
         try:
-            data = self.upgrade(data, version)
+            return self.upgrade(data, version)
         except Exception as error:
             raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
-        return self.codec.convert(data)
 
     def is_outdated(self, event: Message) -> bool:
         """Returns whether the event's payload has an older version."""
@@ -324,7 +326,8 @@ class Queue[P](Route[P]):
             is the whole payload, if that is a text or a number.
 
     Raises:
-        DeclarationError: The name or an option is invalid, or the queue is declared twice.
+        DeclarationError: The name or an option is invalid, or the queue is declared twice. A queue without a
+            handler here may be named again by ``Queue(name)``.
     """
 
     @overload
@@ -372,6 +375,7 @@ class Queue[P](Route[P]):
         self.is_implied = False
         """Whether ``@job(queue=…)`` has declared the queue, because it was given only a name."""
         self.place = here()
+        self._given_payload: Any = None
 
     def _declare(self, payload: Any) -> None:
         """Checks the options against each other and the type of the payload, and registers the queue. Raises
@@ -379,6 +383,7 @@ class Queue[P](Route[P]):
         options = self.specification
         self._check_name()
         self._check_version()
+        self._given_payload = payload
         if not isinstance(payload, DeclaredPayload):
             payload = DeclaredPayload(partial(Codec, payload))
         self.set_payload(payload)
@@ -399,7 +404,7 @@ class Queue[P](Route[P]):
     def _register(self) -> None:
         queues = current().registry.queues
         namesake = queues.get(self.name)
-        if namesake is not None and namesake.place.conflicts_with(self.place):
+        if namesake is not None and namesake.place.conflicts_with(self.place) and not self._repeats(namesake):
             if namesake.is_implied:
                 raise _only_named(self.name, self.place, namesake.place)
             raise DeclarationError(
@@ -407,6 +412,16 @@ class Queue[P](Route[P]):
                 "import the one Queue, or give the other queue or job another name"
             )
         queues[self.name] = self
+
+    def _repeats(self, earlier: Queue[Any]) -> bool:
+        """Returns whether this only refers again to a queue that another program serves: both give just the name, or
+        a function runs the same declaration once more."""
+        if self.name in current().registry.assignments:
+            return False
+        if (self._given_payload, self.specification) != (earlier._given_payload, earlier.specification):
+            return False
+        is_only_name = self._given_payload is Any and not self.specification.given
+        return is_only_name or str(self.place) == str(earlier.place)
 
     def check_named_by_job(self) -> None:
         """Raises DeclarationError if the job that is being declared gives only this queue's name, and the ``Queue``

@@ -23,7 +23,7 @@ from msgspec import Struct
 from postroom.base.system.annotations import signature
 from postroom.base.wire import headers as h
 from postroom.base.wire.call_details import SHAPES, CallDetails, details_header, details_in, types_of
-from postroom.base.wire.codec import BadBody, to_json
+from postroom.base.wire.codec import BadBody, parse, to_json
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.errors import WrongPayload
 from postroom.extend import DEFINITION, PublishOptions, Route, current, message_of, queues_by_code
@@ -68,8 +68,9 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
         return parameters
 
     def attach(self) -> None:
-        """Lets the function and its code lead to this definition."""
+        """Lets the function and its code lead to this definition, and the route's events state their version."""
         vars(self.function).update({DEFINITION: self, "queue": self.route.queue})
+        self.route.knows_version = True
         code = getattr(inspect.unwrap(self.function), "__code__", None)
         if code is not None:
             queues_by_code[code] = self.route.name
@@ -174,7 +175,8 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
     # From a message to a payload
 
     def decode(self, event: Message) -> Any:
-        """Returns an event's payload. The code that has enqueued it may have had other parameters. Raises BadBody and
+        """Returns an event's payload. The code that has enqueued it may have had other parameters. A call whose
+        version is unknown is never changed by ``upgrade`` if it also fits as it is. Raises BadBody and
         NeedsNewerCode."""
         route = self.route
         may_be_tick = self.is_periodic and h.CALL not in event.headers
@@ -182,6 +184,9 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
             body = b"{}" if self.arguments.by_name else event.body
             return route.codec.decode(body)
         is_outdated = route.is_outdated(event)
+        if is_outdated and self.may_be_current(event):
+            self.refuse_guess(event)
+            is_outdated = False
         body = event.body if is_outdated else self.arguments.adapted_body(event)
         try:
             payload = route.decode(event) if is_outdated else route.codec.decode(body)
@@ -199,6 +204,36 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
         if is_outdated:
             body = to_json(payload)
         return route.codec.restore(payload, body, self._adapted_note(types_of(event), event, body))
+
+    def may_be_current(self, event: Message) -> bool:
+        """Returns whether an event calls a job by its name alone, without a version, and fits the present
+        parameters. Raises NeedsNewerCode for a secret that cannot be decrypted."""
+        arguments = self.arguments
+        if self.is_flow or h.CALL in event.headers or h.number(event.headers, h.VERSION):
+            return False
+        assert isinstance(arguments, Arguments)
+        if not arguments.takes_any_keyword and not (fields_in(event.body) or {}).keys() <= arguments.names:
+            return False
+        try:
+            self.route.codec.decode(event.body)
+        except BadBody:
+            return False
+        return True
+
+    def refuse_guess(self, event: Message) -> None:
+        """Raises BadBody if the arguments of an event that ``may_be_current`` depend on its version."""
+        route = self.route
+        with suppress(BadBody):
+            upgraded = route.upgraded_data(event)
+            if upgraded == parse(event.body):
+                return
+            as_sent = route.codec.decode(event.body)
+            if {**self.defaults, **route.codec.convert(upgraded)} == {**self.defaults, **as_sent}:
+                return
+        raise BadBody(
+            f"it states no version, and fits version {route.version}, but upgrade() would not leave it as it is. "
+            f"Enqueue it again through a stub with @job(remote=True, version=…), or with the header {h.VERSION}"
+        )
 
     def refuse_unclear_call(self, event: Message) -> None:
         """Raises WrongPayload if an event fits a flow's only parameter both as a call by name and as the argument

@@ -105,11 +105,14 @@ def kept_call(story: EventStory) -> KeptCall:
     assert attempt is not None
     headers = attempt.headers or {}
     route = registry.find_route_of_event(story.queue, {h.NAME: attempt.name})
+    definition = registry.find_calls(route)
+    event = Message(story.id, attempt.payload or b"", headers, 0.0)
     try:
-        payload = _upgraded(route, attempt.payload or b"", h.number(headers, h.VERSION, 1))
+        if isinstance(definition, JobDefinition) and route.is_outdated(event) and definition.may_be_current(event):
+            definition.refuse_guess(event)
+        payload = _upgraded(route, event.body, h.number(headers, h.VERSION, 1))
     except BadBody as error:
         raise PostroomError(f"{refusal}: {error}") from error
-    definition = registry.find_calls(route)
     if isinstance(definition, JobDefinition):
         payload = _adapted(definition, payload, is_by_name=h.CALL in headers)
     return KeptCall(story.id, route, attempt.name, payload, headers)
