@@ -27,6 +27,8 @@ To declare a queue
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
     ``accepts_ticks`` says whether a type of payload can have a schedule. ``declaring_function`` locates a
     declaration behind a project's own decorator. ``LimitOptions`` are the arguments of ``set_limits``.
+    ``register_stub`` says that another service serves a queue, which then ``is_remote``. ``refuse_stub`` checks
+    beforehand that it has no handler here.
     A ``DeclaredPayload`` reads a queue's type from annotations as soon as it can.
     ``DeclaredBy`` says what has declared a handler, and ``OptionPlace`` where its options are written.
 To find a declaration
@@ -154,6 +156,7 @@ lazy from postroom.core.queues.registry import (
 )
 lazy from postroom.core.queues.roles import has_flows, owning_queue, role_of
 lazy from postroom.core.queues.specification import Specification
+lazy from postroom.core.queues.stubs import is_remote, refuse_stub, register_stub
 lazy from postroom.core.relay.background_relay import relay_of_process
 lazy from postroom.core.relay.operations import QueueOperation
 lazy from postroom.core.relay.sources import OutboxSource, publish_unrelayed, relayed_sources

@@ -119,7 +119,7 @@ def own_descriptions(function: Any) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("function", "options"),
     [
-        (postroom.job, {"name", *JobOptions.__optional_keys__}),
+        (postroom.job, {"name", "remote", *JobOptions.__optional_keys__}),
         (Enqueuer.with_options, EnqueueOptions.__optional_keys__),
     ],
     ids=["job", "with_options"],

@@ -42,7 +42,7 @@ def run(args: Any) -> int:
     if args.all:
         application_for(args)  # the broker may have the queues of other applications too
         broker = broker_for(args)
-        queues = existing_figures(broker, sorted(queue.name for queue in registry.queues()))
+        queues = existing_figures(broker, sorted(queue.name for queue in registry.own_queues()))
     else:
         broker = broker_for(args)
         if args.dead or not broker.has_foreign_queue(args.name):

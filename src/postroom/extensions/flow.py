@@ -39,7 +39,9 @@ from postroom.extend import (
     find_queue,
     make_assignment,
     refuse_declaration,
+    refuse_stub,
     register,
+    register_stub,
     resolve_queue,
 )
 
@@ -54,6 +56,7 @@ from .flows.run import AsyncRun, Run
 from .flows.step_context import call_in_thread
 from .jobs.enqueuer import EnqueueOptions, Enqueuer, add_methods
 from .jobs.observer import ObserverMethods
+from .jobs.stubs import stub_function, stub_specification
 from .results.results import DEFAULT_RETENTION
 
 MAX_SIGNAL_THREADS: Final = 8
@@ -102,6 +105,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     Args:
         queue: A ``Queue`` or a name, by default that of the function. Flows do not share a queue.
         name: The name of the flow and of its queue, instead of ``queue``.
+        remote: True declares a stub for a flow of another service, as for ``job``. ``notify_flow`` takes it too. Give
+            it the flow's parameters, including the ``Run``.
 
     Other Parameters:
         formerly: The flow's previous name, or a list of them. The flows that were enqueued under such a name finish
@@ -153,12 +158,13 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     expires: float | timedelta | UnsetType | None = UNSET
     retry_for: float | timedelta | UnsetType | None = UNSET
     formerly: str | Sequence[str] | None = None
+    remote: bool = False
 
     def __post_init__(self) -> None:
         self.check_queue(self.queue)
 
     def __call__[RunType, **P, R](self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
-        target = function_to_declare(target)
+        target = stub_function(target) if self.remote else function_to_declare(target)
         with declaring_function(target):
             try:
                 _check(self, target)
@@ -170,15 +176,31 @@ class DeclareFlow(HandlerDecorator, frozen=True):
                     name, target, is_periodic=self.every is not None, has_queue=isinstance(self.queue, Queue)
                 )
                 specification = self.specify(name)
-                queue = self._queue(name, specification, target, arguments)
-                former_names = _former_names(queue, specification)
-                job = self._declare(queue, specification, target, arguments, former_names)
-                for former_name in former_names:
-                    self._declare_former(former_name, queue, specification, target, arguments)
-                add_methods(job)
+                define = self._define_stub if self.remote else self._define
+                add_methods(define(name, specification, target, arguments))
             except DeclarationError as error:
                 refuse_declaration(error)
         return cast(FlowFunction[RunType, P, R], target)
+
+    def _define(
+        self, name: str, specification: Specification, target: Callable[..., Any], arguments: FlowArguments
+    ) -> JobDefinition:
+        queue = self._queue(name, specification, target, arguments)
+        former_names = _former_names(queue, specification)
+        job = self._declare(queue, specification, target, arguments, former_names)
+        for former_name in former_names:
+            self._declare_former(former_name, queue, specification, target, arguments)
+        return job
+
+    def _define_stub(
+        self, name: str, specification: Specification, target: Callable[..., Any], arguments: FlowArguments
+    ) -> JobDefinition:
+        refuse_stub(name)
+        queue = self._queue(name, stub_specification(f"flow {name!r}", specification), target, arguments)
+        register_stub(queue, QueueRole.FLOW)
+        register_stub(_queue_of_signals(name), QueueRole.SIGNALS)
+        declared_function = DeclaredFunction(target)
+        return JobDefinition(declared_function, arguments, queue, has_own_queue=True, is_periodic=False, is_flow=True)
 
     def _queue(
         self, name: str, specification: Specification, target: Callable[..., Any], arguments: FlowArguments
@@ -438,13 +460,16 @@ def _declare_steps(specification: Specification, definition: Definition) -> None
     register(assignment)
 
 
-def _declare_signals(specification: Specification, name: str) -> None:
-    """Declares the queue and the handler for a flow's notifications, timeouts and cancellations."""
+def _queue_of_signals(name: str) -> Queue[Any]:
+    """Declares the queue for the notifications, timeouts and cancellations of the flow with this name."""
     max_bytes = find_queue(name).max_bytes
     # With the field's name, consumers would also order the signals that are published without a key.
-    signal_queue: Queue[Any] = Queue(
-        signals_queue(name), Signal, order_by=lambda signal: signal.flow, max_bytes=max_bytes
-    )
+    return Queue(signals_queue(name), Signal, order_by=lambda signal: signal.flow, max_bytes=max_bytes)
+
+
+def _declare_signals(specification: Specification, name: str) -> None:
+    """Declares the handler for a flow's signals, and their queue."""
+    signal_queue = _queue_of_signals(name)
 
     def receive_signal(event: Signal) -> None:
         signals.receive(name, current_attempt().messages[0], event)

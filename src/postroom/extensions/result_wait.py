@@ -31,6 +31,7 @@ from postroom.extend import (
     current,
     current_tenant,
     find_assignment,
+    is_remote,
     owning_queue,
     running,
     uncommitted,
@@ -95,7 +96,7 @@ class ResultWait:
         self._timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not isinstance(self._timeout, int | float) or not self._timeout >= 0:
             raise PostroomError(f"timeout {timeout!r} for a result of {name}: give seconds or a timedelta, from 0")
-        if kind == "job" and not outcomes.retention(route.name, route.job):
+        if kind == "job" and not is_remote(route.name) and not outcomes.retention(route.name, route.job):
             raise PostroomError(f"{name} keeps no result: give the seconds to keep it, as in @job(keep_results=3600)")
         if not may_be_id(route.name, event_id):
             raise PostroomError(f"{event_id!r:.80} is not an id of {name}: pass what enqueue has returned")
@@ -226,6 +227,8 @@ class ResultWait:
         with self._lookups:
             closure = find_closure(broker(), self._queue, self.event_id, facts)
         reason = _describe_location(facts) if closure is None else _REASONS_BY_CLOSURE[closure.kind]
+        if is_remote(self._queue) and facts.state is EventState.UNKNOWN:
+            reason += ". The other service must keep the job's results, with RabbitMQ in the database that you use"
         return ResultTimeout(f"{self._subject} has no result {self._describe_wait()}: {reason}")
 
     def _describe_wait(self) -> str:

@@ -145,9 +145,11 @@ def _in_broker(broker: Broker, queue: str, event_id: str, tenant: Tenant) -> lis
 
 
 def _range(queue: str, event_id: str) -> tuple[str, str]:
-    assignment = current().registry.assignments.get(queue)
+    registry = current().registry
+    assignment = registry.assignments.get(queue)
+    jobs = registry.stubs.get(queue, ()) if assignment is None else assignment.jobs
     job = job_in_id(event_id)
-    return tenants_range(event_id, job if assignment is not None and job in assignment.jobs else "")
+    return tenants_range(event_id, job if job in jobs else "")
 
 
 class TenantIds(Extension):

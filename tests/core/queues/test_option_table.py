@@ -21,7 +21,7 @@ from testbed.option_examples import EXAMPLES
     [
         (Api.QUEUE, Queue, {"name", "payload"}),
         (Api.ASSIGN_QUEUE, assign_queue, {"enabled", "is_test_queue"}),
-        (Api.FLOW, flow, {"name", "order_by", "unique_by", "once", "batch_size", "batch_seconds"}),
+        (Api.FLOW, flow, {"name", "remote", "order_by", "unique_by", "once", "batch_size", "batch_seconds"}),
     ],
 )
 def test_a_signature_has_the_options_and_defaults_of_the_table(api, function, other_parameters):

@@ -297,7 +297,7 @@ def _declare(startup: Startup) -> Declared:
         queues=[declaration_of(assignment) for assignment in assignments.values()],
         broker=configured.broker,
         secrets=configured.secrets,
-        without_worker=[queue.name for queue in registry.queues() if queue.name not in assignments],
+        without_worker=[queue.name for queue in registry.own_queues() if queue.name not in assignments],
         on_buried=[name for name in assignments if burial.recorders(name, {})],
         on_crash=bool(burial.observers(Interest.CRASHES)),
         alerts=configured.alerts,

@@ -33,6 +33,7 @@ from postroom.base.wire.tenants import tenant_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Route
+from postroom.core.queues.roles import role_of
 from postroom.core.runtime.attempt import running
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.tenant import context_headers
@@ -126,8 +127,8 @@ def plain_message_of(route: Route[Any], content: Content, options: PublishOption
 
 def _can_supersede(route: Route[Any]) -> bool:
     """Returns whether an event may delete the others with its id. A flow needs them once it has begun."""
-    assignment = registry.find_assignment(route.name)
-    return assignment is None or assignment.role is QueueRole.JOB
+    registry.find_assignment(route.name)  # This imports the handler, if the application has one.
+    return role_of(route.name) is QueueRole.JOB
 
 
 def _check_replacement(route: Route[Any], options: PublishOptions) -> None:

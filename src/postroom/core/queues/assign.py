@@ -37,6 +37,7 @@ from .option_table import DEFAULTS, OPTIONS, Api, Scope
 from .options import HandlerKind, HandlerOptions, handler_options
 from .queue import Queue, Route
 from .specification import Specification
+from .stubs import refuse_handler
 
 
 class CallDefinition(Protocol):
@@ -281,6 +282,7 @@ def make_assignment(
     registering it. Every API calls this. ``option_place`` says where advice sends the user, and without it no
     option is recommended. Raises DeclarationError."""
     queue = route.queue
+    refuse_handler(queue.name)
     kind = _kind(target)
     specification = specification.replace(**route.specification.select(Scope.QUEUE))
     options = handler_options(queue.name, kind, specification)

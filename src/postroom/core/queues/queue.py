@@ -326,8 +326,8 @@ class Queue[P](Route[P]):
             is the whole payload, if that is a text or a number.
 
     Raises:
-        DeclarationError: The name or an option is invalid, or the queue is declared twice. A queue without a
-            handler here may be named again by ``Queue(name)``.
+        DeclarationError: The name or an option is invalid, or the queue is declared twice. You may repeat
+            ``Queue(name)`` for a queue that another program serves.
     """
 
     @overload
@@ -407,6 +407,11 @@ class Queue[P](Route[P]):
         if namesake is not None and namesake.place.conflicts_with(self.place) and not self._repeats(namesake):
             if namesake.is_implied:
                 raise _only_named(self.name, self.place, namesake.place)
+            if self.name in current().registry.stubs:
+                raise DeclarationError(
+                    f"queue {self.name!r} is declared twice, by the stub at {namesake.place} and at {self.place}: "
+                    "import only one of them. A service that has the job itself needs no stub"
+                )
             raise DeclarationError(
                 f"queue {self.name!r} is declared twice, at {namesake.place} and at {self.place}; "
                 "import the one Queue, or give the other queue or job another name"
@@ -416,7 +421,8 @@ class Queue[P](Route[P]):
     def _repeats(self, earlier: Queue[Any]) -> bool:
         """Returns whether this only refers again to a queue that another program serves: both give just the name, or
         a function runs the same declaration once more."""
-        if self.name in current().registry.assignments:
+        registry = current().registry
+        if self.name in registry.assignments or self.name in registry.stubs:
             return False
         if (self._given_payload, self.specification) != (earlier._given_payload, earlier.specification):
             return False

@@ -12,6 +12,7 @@ from postroom.errors import UnknownQueue, did_you_mean, job_is_on
 from .assign import Assignment, CallDefinition
 from .former_names import find_successor
 from .queue import Queue, QueueLike, Route
+from .stubs import is_remote
 
 DEFINITION: Final = "_postroom_definition"
 """The attribute under which the function of a job or a flow has its definition."""
@@ -56,17 +57,25 @@ def deciding_error_of_attempt(error: BaseException) -> BaseException:
 
 
 def _find_route_of_shared_job(name: str) -> Route[Any]:
-    assigned = current().registry.assignments.values()
-    routes: list[Route[Any]] = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
+    routes = [route for route in _routes_of_shared_jobs() if route.job == name]
     if len(routes) == 1:
         return routes[0]
     if (successor := find_successor(name, {})) is not None:
         return successor.route
     hint = job_is_on(name, [route.name for route in routes])
     if not hint:
-        remedy = f'if another program consumes it, declare it with Queue("{name}")'
+        remedy = (
+            "if another service runs it, declare a stub with @job(remote=True) or @flow(remote=True), or else "
+            f'Queue("{name}")'
+        )
         hint = f"{did_you_mean(name, list(current().registry.queues))} ({remedy})"
     raise UnknownQueue(f"no queue {name!r} is declared{hint}")
+
+
+def _routes_of_shared_jobs() -> list[Route[Any]]:
+    jobs = [job for assignment in assignments().values() for job in assignment.jobs.values()]
+    stubs = [stub for of_queue in current().registry.stubs.values() for stub in of_queue.values()]
+    return [job.route for job in (*jobs, *stubs) if job.route.job]
 
 
 def find_calls(route: Route[Any]) -> CallDefinition | None:
@@ -89,10 +98,14 @@ def queues() -> list[Queue[Any]]:
     return [queue for _, queue in sorted(current().registry.queues.items())]
 
 
+def own_queues() -> list[Queue[Any]]:
+    """Returns the ``queues``, without those that stubs have declared."""
+    return [queue for queue in queues() if not is_remote(queue.name)]
+
+
 def routes() -> list[Route[Any]]:
     """Returns all declared queues, and the routes of the jobs that share one."""
-    shared_jobs = [job for assignment in assignments().values() for job in assignment.jobs.values()]
-    return [*queues(), *(job.route for job in shared_jobs)]
+    return [*queues(), *_routes_of_shared_jobs()]
 
 
 def former_names() -> Mapping[str, str]:

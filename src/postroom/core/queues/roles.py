@@ -6,6 +6,8 @@ from collections.abc import Container
 from postroom.base.wire.flow_queues import QueueRole, accompanied_queue, role_by_name, signals_queue
 from postroom.core.runtime.runtime import current
 
+from .stubs import stubs_of
+
 
 def role_of(queue: str) -> QueueRole:
     """Returns a queue's role. A flow's own queue counts as a job's unless the flow is declared: see ``has_flows``."""
@@ -14,6 +16,8 @@ def role_of(queue: str) -> QueueRole:
     if assignment is not None:
         role: QueueRole = assignment.role
         return role
+    for stub in stubs_of(queue).values():
+        return stub.role
     return QueueRole.JOB if queue in registry.queues else role_by_name(queue)
 
 

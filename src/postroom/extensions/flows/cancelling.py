@@ -17,7 +17,7 @@ from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import step_key_in
 from postroom.errors import BrokerError
-from postroom.extend import Broker, CancelRequest, Ending, current, has_flows, send_messages
+from postroom.extend import Broker, CancelRequest, Ending, current, has_flows, is_remote, send_messages
 from postroom.extend import broker as current_broker
 from postroom.extensions.results.results import find_results
 from postroom.extensions.results.states import NOT_ENDED, FlowState
@@ -46,9 +46,14 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
     is_flow = _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT)
     outcome = proceed()
     if is_flow:
-        signal = message_for(FlowCancellation(event_id, running=request.running, repeat=True))
-        send_messages(signals_queue(queue), [signal], connection=request.connection)
+        _send_signal(request)
     return outcome
+
+
+def _send_signal(request: CancelRequest) -> None:
+    """Has a worker of the flow carry out the cancellation."""
+    signal = message_for(FlowCancellation(request.event_id, running=request.running, repeat=True))
+    send_messages(signals_queue(request.queue), [signal], connection=request.connection)
 
 
 def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
@@ -57,10 +62,15 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
     queue = request.queue
     event_id = request.event_id
     results = find_results(broker, queue)
+    row = None if results is None else results.one(event_id)
+    if row is None and broker.results is None and is_remote(queue) and signals.has_flow(queue):
+        # The other service may keep its flows in a database that this one cannot read.
+        proceed()
+        _send_signal(request)
+        return CancelOutcome.DEFERRED
     if results is None:
         return proceed()
     store = FlowStore(queue, broker)
-    row = results.one(event_id)
     if row is not None and row.state in NOT_ENDED:
         return signals.cancel_now(store, event_id, running=request.running, stored=stored_in(row))
     if row is not None and _is_flow(broker, queue):
@@ -99,7 +109,7 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
     """Returns whether the queue's handler is a flow. A process that has not imported the handler asks the broker for
     an unfinished flow with this id, or a queue for signals. Without an answer within ``timeout`` seconds, it raises
     BrokerError."""
-    if queue in current().registry.assignments:
+    if queue in current().registry.assignments or is_remote(queue):
         return signals.has_flow(queue)
 
     def ask() -> bool:

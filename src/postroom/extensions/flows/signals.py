@@ -15,7 +15,7 @@ from postroom.base.wire.message import Headers, Message, check_id
 from postroom.base.wire.reply import WrongReply
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.tenants import tenant_of, whole_id
-from postroom.errors import BrokerError, OutboxError, PostroomError, UnknownQueue, WrongPayload
+from postroom.errors import BrokerError, OutboxError, PostroomError, UnknownQueue, WrongPayload, did_you_mean
 from postroom.extend import (
     CancelMode,
     PublishOptions,
@@ -61,6 +61,8 @@ INTERRUPT_CHECKS: Final = 5
 """How often the handler checks whether an interrupted flow has stopped, before it retries the signal."""
 INTERRUPT_CHECK_INTERVAL: Final = 0.1  # seconds
 
+_STUB_ADVICE: Final = "if another service runs it, declare a stub with @flow(remote=True)"
+
 
 def notify_flow(
     queue: QueueLike,
@@ -80,7 +82,7 @@ def notify_flow(
     errors those of ``Job.enqueue``.
 
     Args:
-        queue: The flow, its ``Queue``, or the queue's name.
+        queue: The flow or its stub, its ``Queue``, or the queue's name.
         flow_id: The id that ``enqueue`` has returned.
         name: The name of the notification: 1 to 128 printable characters.
         value: Any value that a job's argument can be. For an instance of your own class, the wait needs a ``type``.
@@ -92,9 +94,10 @@ def notify_flow(
         PostroomError: The id belongs to a tenant whom the caller has not named.
     """
     refuse_async("notify_flow", "anotify_flow", connection)
+    route = signals_of(queue)
     notification = new_notification(queue, flow_id, name, value, notification_id)
     options = PublishOptions(outbox=outbox, using=using, connection=connection)
-    send(signals_of(queue), [_message_of(queue, notification, options)], options)
+    send(route, [_message_of(queue, notification, options)], options)
 
 
 @joins_at_call
@@ -111,6 +114,7 @@ async def anotify_flow(
     """Works like ``notify_flow``, from async code. It takes the connections of ``aenqueue``."""
     import asyncio
 
+    route = signals_of(queue)
     notification = new_notification(queue, flow_id, name, value, notification_id)
     options = PublishOptions(outbox=outbox, connection=connection)
     tenant = current_tenant()
@@ -118,7 +122,7 @@ async def anotify_flow(
         message = await asyncio.to_thread(_message_of, queue, notification, options)
     else:
         message = _message_of(queue, notification, options)
-    await asend(signals_of(queue), [message], options)
+    await asend(route, [message], options)
 
 
 def _message_of(queue: QueueLike, notification: FlowNotification, options: PublishOptions) -> Message:
@@ -177,9 +181,12 @@ def has_flow(queue: str) -> bool:
 
 def signals_of(queue: QueueLike) -> Route[Any]:
     """Returns the queue of a flow's signals. Raises UnknownQueue."""
-    name = find_queue(queue).name
-    if find_assignment(name) is None or not has_flow(name):
-        raise UnknownQueue(f"queue {name!r} has no flow: declare its function with @flow")
+    name = queue if isinstance(queue, str) else find_queue(queue).name
+    if find_assignment(name) is None and name not in current().registry.queues:
+        flows = list(filter(has_flow, current().registry.queues))
+        raise UnknownQueue(f"no flow {name!r} is declared{did_you_mean(name, flows, '')} ({_STUB_ADVICE})")
+    if not has_flow(name):
+        raise UnknownQueue(f"queue {name!r} has no flow: declare its function with @flow ({_STUB_ADVICE})")
     return find_route(signals_queue(name))
 
 

@@ -28,6 +28,7 @@ from postroom.extend import (
     Queue,
     find_assignment,
     find_queue,
+    is_remote,
     nearest_priority,
     new_message,
     send_messages,
@@ -84,7 +85,8 @@ class ParallelItems(Struct):
 
     @property
     def are_flows(self) -> bool:
-        return find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
+        name = self.queue.name
+        return (is_remote(name) or find_assignment(name) is not None) and has_flow(name)
 
     @property
     def queue_names(self) -> set[str]:

@@ -24,6 +24,7 @@ from postroom.extend import (
     LimitOptions,
     Queue,
     QueueOptions,
+    Route,
     Scope,
     Specification,
     claim_former_addresses,
@@ -31,7 +32,9 @@ from postroom.extend import (
     make_assignment,
     option_names,
     refuse_declaration,
+    refuse_stub,
     register,
+    register_stub,
     running,
 )
 from postroom.extensions.calls.arguments import Arguments, payload_type
@@ -41,7 +44,8 @@ from postroom.extensions.calls.keywords_codec import codec_of_job
 
 from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names, document_methods
 from .observer import ObserverMethods
-from .shared_queue import add_job, assignment_on_shared
+from .shared_queue import add_job, assignment_on_shared, route_on_shared
+from .stubs import stub_function, stub_specification
 
 
 class JobOptions(QueueOptions[dict[str, Any]], total=False):
@@ -102,8 +106,8 @@ class _JobDecorator(Protocol):
 @overload
 def job[**P, R](function: Callable[P, R], /) -> Job[P, R]: ...
 @overload
-def job(name: str | None = None, **options: Unpack[JobOptions]) -> _JobDecorator: ...
-def job(name: Any = None, **options: Any) -> Any:
+def job(name: str | None = None, *, remote: bool = False, **options: Unpack[JobOptions]) -> _JobDecorator: ...
+def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
     """Makes the decorated function a job: ``send_invite.enqueue(user_id=7)`` stores its arguments, and a worker calls
     it with them. The function may be async, and gets the methods of ``Job``.
 
@@ -117,6 +121,8 @@ def job(name: Any = None, **options: Any) -> Any:
 
     Args:
         name: The name of the job and of its own queue, by default that of the function.
+        remote: True declares a stub, through which you enqueue, observe and cancel a job of another service. No
+            worker runs its body. Give it that job's name, parameters, ``version``, ``queue`` and keys.
 
     Other Parameters: Retries and timeouts
         max_attempts: The job becomes a dead letter after this many failed attempts, including crashes. The default is
@@ -224,15 +230,16 @@ def job(name: Any = None, **options: Any) -> Any:
         DeclarationError: The function cannot be a job, or an option is invalid.
     """
     if callable(name):
-        return _declare(None, options, name)
-    return partial(_declare, name, options)
+        return _declare(None, options, name, remote=remote)
+    return partial(_declare, name, options, remote=remote)
 
 
-def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
-    function = function_to_declare(function)
+def _declare(name: str | None, options: dict[str, Any], function: Any, *, remote: bool) -> Any:
+    function = stub_function(function) if remote else function_to_declare(function)
+    define = _define_stub if remote else _define
     with declaring_function(function):
         try:
-            add_methods(_define(name, options, function))
+            add_methods(define(name, options, function))
         except DeclarationError as error:
             refuse_declaration(error)
     return function
@@ -243,17 +250,8 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     signature = _signature(name, options, function)
     name = function.__name__ if name is None else name
     is_periodic = options.get("every") is not None
-    subject = f"job {function.__qualname__}"
     arguments = Arguments(name, signature)
-
-    def read_codec() -> Codec[Any]:
-        if arguments.takes_any_keyword:
-            return codec_of_job(subject, function, signature)
-        if is_periodic and not signature.parameters:
-            return Codec(Any)  # It gets the schedule's ticks.
-        return Codec(payload_type(subject, function, signature))
-
-    payload = DeclaredPayload(read_codec, function)
+    payload = _payload(function, signature, arguments, is_periodic=is_periodic)
     declared_function = DeclaredFunction(function)
     handler = _handler(declared_function, arguments, is_once=bool(options.get("once")))
     shared = options.get("queue")
@@ -275,6 +273,41 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     else:
         add_job(assignment)
     return definition
+
+
+def _define_stub(name: str | None, options: dict[str, Any], function: Any) -> JobDefinition:
+    """Registers the stub of a job, and returns its definition. Raises DeclarationError."""
+    signature = _signature(name, options, function)
+    name = function.__name__ if name is None else name
+    subject = f"job {name!r}"
+    specification = stub_specification(subject, Specification.parse(Api.JOB, subject, options))
+    arguments = Arguments(name, signature)
+    payload = _payload(function, signature, arguments, is_periodic=False)
+    route: Route[Any]
+    if (shared := options.get("queue")) is None:
+        refuse_stub(name)
+        route = Queue(name, payload, **specification.select(Scope.QUEUE))
+    else:
+        route = route_on_shared(shared, name, payload, specification)
+        refuse_stub(route.name)
+    register_stub(route)
+    route.queue.is_shared = shared is not None
+    return JobDefinition(DeclaredFunction(function), arguments, route, has_own_queue=True, is_periodic=False)
+
+
+def _payload(
+    function: Any, signature: inspect.Signature, arguments: Arguments, *, is_periodic: bool
+) -> DeclaredPayload:
+    subject = f"job {function.__qualname__}"
+
+    def read_codec() -> Codec[Any]:
+        if arguments.takes_any_keyword:
+            return codec_of_job(subject, function, signature)
+        if is_periodic and not signature.parameters:
+            return Codec(Any)  # It gets the schedule's ticks.
+        return Codec(payload_type(subject, function, signature))
+
+    return DeclaredPayload(read_codec, function)
 
 
 def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspect.Signature:

@@ -37,11 +37,16 @@ def assignment_on_shared(
     shared: object, name: str, payload: DeclaredPayload, handler: Any, specification: Specification
 ) -> Assignment:
     """Returns the assignment of a job on a shared queue, without registering it. Raises DeclarationError."""
+    route = route_on_shared(shared, name, payload, specification)
+    return make_assignment(route, handler, route.specification, DeclaredBy.JOB)
+
+
+def route_on_shared(shared: object, name: str, payload: DeclaredPayload, specification: Specification) -> Route[Any]:
+    """Returns the route of a job or a stub on a shared queue. Raises DeclarationError."""
     queue = _queue(shared, name)
     specification = inherit_options(queue, name, specification)
     _check_can_share(queue, name, specification)
-    route = Route.of_job(queue, name, payload, specification)
-    return make_assignment(route, handler, specification, DeclaredBy.JOB)
+    return Route.of_job(queue, name, payload, specification)
 
 
 def add_job(job: Assignment) -> None:

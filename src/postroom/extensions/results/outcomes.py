@@ -34,6 +34,7 @@ from postroom.extend import (
     broker,
     current,
     find_assignment,
+    role_of,
 )
 
 from .argument_hashes import hash_call
@@ -66,11 +67,10 @@ def retention(queue: str, job: str) -> float:
 
 
 def stores_outcomes(queue: str) -> bool:
-    """Returns whether this process knows the queue's handler, and that is a flow or has ``keep_results``."""
+    """Returns whether this process knows that the queue's handler is a flow or has ``keep_results``."""
     assignment = find_assignment(queue)
-    if assignment is None:
-        return False
-    return assignment.role is QueueRole.FLOW or assignment.options.keep_results is not None
+    keeps_results = assignment is not None and assignment.options.keep_results is not None
+    return keeps_results or role_of(queue) is QueueRole.FLOW
 
 
 def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome | None:
@@ -188,9 +188,8 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
 def skips_duplicates(queue: str, job: str) -> bool:
     """Returns whether a later event with the same id would not run, so that discarding it must keep the result."""
     assignment = find_assignment(queue)
-    if assignment is None:
-        return False
-    return assignment.jobs.get(job, assignment).options.once or assignment.role is QueueRole.FLOW
+    is_once = assignment is not None and assignment.jobs.get(job, assignment).options.once
+    return is_once or role_of(queue) is QueueRole.FLOW
 
 
 def check_table(queue: str) -> None:

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.states import Outcome
-from postroom.extend import find_assignment
+from postroom.extend import find_assignment, is_remote, role_of
 
 from .kinds import RowKind, classify_row
 from .result_notes import describe_problem, read_note
@@ -38,8 +38,8 @@ class StoredOutcome(Struct, frozen=True):
 
 def decode_outcome(queue: str, row: ResultRow) -> StoredOutcome | None:
     """Decodes an event's own row. Returns None if the row belongs to no job and no flow."""
-    assignment = find_assignment(queue)
-    is_declared_flow = assignment is not None and assignment.role is QueueRole.FLOW
+    is_declared = is_remote(queue) or find_assignment(queue) is not None
+    is_declared_flow = is_declared and role_of(queue) is QueueRole.FLOW
     kind = classify_row(queue, row, is_declared_flow=is_declared_flow)
     if kind is RowKind.FLOW:
         return _decode_flow_outcome(row)

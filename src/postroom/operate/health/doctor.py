@@ -23,6 +23,7 @@ from postroom.base.wire.decodable import find_decoding_problem
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry
 from postroom.core.queues.registry import read_annotations
+from postroom.core.queues.stubs import is_remote
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current, new_broker, settings
@@ -396,7 +397,7 @@ def _diagnose_declaration(state: ListedQueue) -> Iterator[Finding]:
             "declare it again, unless it belongs to another application",
         )
         return
-    if name not in current().registry.assignments:
+    if name not in current().registry.assignments and not is_remote(name):
         description = "This application has no job or handler for the queue."
         yield Finding.warning(subject, description, f'@assign_queue("{name}"), unless another program serves it')
     if decoding_problem := find_decoding_problem(declared_queues[name].payload):
