@@ -4,13 +4,18 @@ import time
 
 import pytest
 
-from postroom import Queue, Run, assign_queue, flow, job, queue_json_publish, queue_json_publish_many
+from postroom import Queue, Run, assign_queue, configure, flow, job, queue_json_publish, queue_json_publish_many
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, to_json
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Message, new_id
+from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import broker
-from postroom.errors import DeclarationError
+from postroom.errors import DeclarationError, PostroomError
+from postroom.operate.events.enqueue import kept_call
+from postroom.operate.events.story import find_event_story
+from testbed.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -61,6 +66,20 @@ def test_a_call_whose_meaning_is_clear_runs(upgrade, payload, headers, cents):
     def refund(order: int, cents: int | None = None) -> None: ...
 
     assert {"cents": None} | decode("refund", payload, headers) == {"order": 17, "cents": cents}
+
+
+def test_a_finished_call_by_name_is_not_run_again_by_a_guess(tmp_path):
+    configure(broker=f"sqlite:///{tmp_path}/postroom.db")
+
+    @job(version=2, upgrade=refund_everything)
+    def refund(order: int, cents: int | None) -> None: ...
+
+    refund.enqueue(1, None)  # This creates the broker's file.
+    attempt = RecordedAttempt("refund", new_id(), time.time(), 0.1, "consumed", published=time.time())
+    attempt.payload, attempt.headers = b'{"order": 17, "cents": 500}', {}
+    store_of(broker()).add([attempt])
+    with pytest.raises(PostroomError, match="cannot be run again: it states no version"):
+        kept_call(find_event_story(broker(), "refund", attempt.id, TIMEOUT))
 
 
 def test_elsewhere_no_header_means_version_1():

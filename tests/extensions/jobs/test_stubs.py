@@ -136,6 +136,10 @@ async def refund(order: int, amount: Decimal | None) -> Receipt:
 def invite(user: int) -> int:
     return user + 1
 
+@flow
+def double(run: Run, number: int) -> int:
+    return 2 * number
+
 @flow(version=2, upgrade=lambda order, version: 0)
 async def discount(run: AsyncRun, order: int) -> Receipt:
     return Receipt(order * await run.wait_for("approved", type=Decimal))
@@ -154,9 +158,13 @@ def invite(user: int) -> int:
 def discount(run: Run, order: int) -> Receipt:
     raise NotImplementedError
 
+@flow(remote=True)
+def double(run: Run, number: int) -> int:
+    raise NotImplementedError
+
 @flow
 def sell(run: Run, order: int) -> list[Receipt]:
-    return [run.step(refund, order, Decimal(run.step(invite, 1)))]
+    return [run.step(refund, order, Decimal(run.step(double, run.step(invite, 1))))]
 """
 
 CALLER = f"""
@@ -169,7 +177,7 @@ async def call():
 
 assert asyncio.run(call()) == Receipt(Decimal("5.10"))
 assert invite.result(invite.enqueue(7), {TIMEOUT}) == 8
-assert sell.result(sell.enqueue(7), {TIMEOUT}) == [Receipt(Decimal(2))]
+assert sell.result(sell.enqueue(7), {TIMEOUT}) == [Receipt(Decimal(4))]
 
 delayed = refund.with_options(delay=3600).enqueue(17, None)
 assert refund.status(delayed).phase == "scheduled"

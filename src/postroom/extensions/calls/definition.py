@@ -212,7 +212,8 @@ class JobDefinition(Struct, frozen=True, eq=False, dict=True):
         if self.is_flow or h.CALL in event.headers or h.number(event.headers, h.VERSION):
             return False
         assert isinstance(arguments, Arguments)
-        if not arguments.takes_any_keyword and not (fields_in(event.body) or {}).keys() <= arguments.names:
+        fields = fields_in(event.body)
+        if fields is None or not (arguments.takes_any_keyword or fields.keys() <= arguments.names):
             return False
         try:
             self.route.codec.decode(event.body)
