@@ -34,8 +34,12 @@ To declare a queue
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``routes`` lists them all.
     ``find_assignment`` and ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules
-    belong to the application, and ``import_job_module`` imports one of the former. ``claim_former_addresses``
-    records the option ``formerly``.
+    belong to the application, and ``import_job_module`` imports one of the former.
+For a job or a flow that was renamed or moved
+    An ``Address`` says where calls are stored. ``claim_former_addresses`` records the ``stated_addresses`` of the
+    option ``formerly``. ``former_addresses`` and ``addresses_in_use`` say where else to look for a call, and
+    ``id_at`` under which id. ``former_jobs`` and ``names_of_flow`` lead from a former name to the present one.
+    ``cancel_replaced`` and ``acancel_replaced`` complete an enqueue with ``replace=True``.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
     ``plain_message_of``, ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``,
@@ -100,7 +104,7 @@ lazy from postroom.core.outbox.connection import join_transaction
 lazy from postroom.core.outbox.database import OutboxDatabase
 lazy from postroom.core.outbox.rows import Transaction
 lazy from postroom.core.publish.caller_transaction import in_callers_transaction, joins_at_call
-lazy from postroom.core.publish.cancel import acancel_event, cancel, cancel_event
+lazy from postroom.core.publish.cancel import acancel_event, acancel_replaced, cancel, cancel_event, cancel_replaced
 lazy from postroom.core.publish.messages import (
     PublishOptions,
     content_of_stored,
@@ -137,7 +141,16 @@ lazy from postroom.core.queues.dead_letter import on_buried
 lazy from postroom.core.queues.declared_payload import DeclaredPayload
 lazy from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
 lazy from postroom.core.queues.discovery import import_job_module, job_modules
-lazy from postroom.core.queues.former_names import claim_former_addresses
+lazy from postroom.core.queues.former_names import (
+    Address,
+    addresses_in_use,
+    claim_former_addresses,
+    former_addresses,
+    former_jobs,
+    id_at,
+    names_of_flow,
+    stated_addresses,
+)
 lazy from postroom.core.queues.handler_classes import BatchWorker, Worker
 lazy from postroom.core.queues.merging import USE_A_GROUP, inherit_options, merge_jobs
 lazy from postroom.core.queues.middleware import ConsumeMiddleware, around_consume

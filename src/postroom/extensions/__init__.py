@@ -14,6 +14,7 @@ CATALOG: Final = (
     Builtin("django_guard", f"{__name__}.django_guard:DjangoGuard", module="django.apps"),
     Builtin("sentry", f"{__name__}.sentry:Sentry", module="sentry_sdk"),
     Builtin("tracing", f"{__name__}.tracing:Tracing", module="opentelemetry.sdk.trace"),
+    Builtin("former_names", f"{__name__}.former_calls:FormerNames"),
     Builtin("periodic_flows", f"{__name__}.schedules.periodic_flows:PeriodicFlows"),
     Builtin("tenant_ids", f"{__name__}.tenant_ids:TenantIds", stores_state=True),
     Builtin("once", f"{__name__}.once:Once", header=h.CANCELS),

@@ -26,8 +26,9 @@ from postroom.extend import (
     with_callers_context,
 )
 
+from .former_calls import find_call
 from .locate import EventFacts, find_closure, in_outbox, locate
-from .tenant_ids import find_id, refuse_without_tenant
+from .tenant_ids import refuse_without_tenant
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 """The values of ``EventState`` as plain text, which is their public type. An event in hand is ready or running."""
@@ -126,8 +127,8 @@ def _read_status(route: Route[Any], event_id: str) -> JobStatus:
         return JobStatus("unknown")
     publish_unrelayed()
     tenant = current_tenant()
-    event_id = find_id(broker(), route, event_id, tenant)
-    facts = locate(broker(), queue, event_id)
+    call = find_call(broker(), route, event_id, tenant)
+    queue, event_id, facts = call.queue, call.event_id, call.facts
     if not facts.is_found:
         refuse_without_tenant(broker(), queue, event_id, tenant)
     if facts.outcome is Outcome.CANCELLED:

@@ -186,9 +186,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         self, name: str, specification: Specification, target: Callable[..., Any], arguments: FlowArguments
     ) -> JobDefinition:
         queue = self._queue(name, specification, target, arguments)
-        former_names = _former_names(queue, specification)
-        job = self._declare(queue, specification, target, arguments, former_names)
-        for former_name in former_names:
+        job = self._declare(queue, specification, target, arguments, is_former=False)
+        for former_name in _former_names(queue, specification):
             self._declare_former(former_name, queue, specification, target, arguments)
         return job
 
@@ -230,7 +229,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         schedule."""
         queue: Queue[Any] = Queue(name, present.declared_payload, **present.specification.given)
         without_schedule = specification.replace(formerly=None, every=None, missed="latest")
-        self._declare(queue, without_schedule, target, arguments, former_names=[name])
+        self._declare(queue, without_schedule, target, arguments, is_former=True)
 
     def _declare(
         self,
@@ -238,7 +237,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         specification: Specification,
         target: Callable[..., Any],
         arguments: FlowArguments,
-        former_names: list[str],
+        *,
+        is_former: bool,
     ) -> JobDefinition:
         name = queue.name
         declared_function = DeclaredFunction(target)
@@ -265,16 +265,16 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         handler.using = self.using
         # A flow applies these two options itself, so the executor must not.
         for_executor = specification.replace(using=None, keep_results=None)
+        extensions = ("flows",) if specification["every"] is None else ("periodic_flows", "flows")
         companions = [steps_queue(name), signals_queue(name)]
-        is_former = name in former_names
-        for former_name in [] if is_former else former_names:
+        for former_name in _former_names(queue, specification):
             companions += [former_name, steps_queue(former_name), signals_queue(former_name)]
         assignment = make_assignment(
             queue,
             handler,
             for_executor.replace(retry_rules=rules),
             DeclaredBy.JOB,
-            extensions=("flows",) if specification["every"] is None else ("periodic_flows", "flows"),
+            extensions=("former_names", *extensions) if is_former else extensions,
             companions=tuple(companions),
             role=QueueRole.FLOW,
             option_place=OptionPlace.FLOW,

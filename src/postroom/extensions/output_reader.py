@@ -58,7 +58,6 @@ class Output:
     """The result of a job's ``output`` method. Each ``for`` or ``async for`` over it reads anew."""
 
     def __init__(self, route: Route[Any], function: Callable[..., Any], event_id: str, after: str | None) -> None:
-        self._queue = route.name
         self._new_wait = partial(ResultWait, route, function, event_id, float("inf"), _lookups)
         self._wait = self._new_wait()  # It refuses wrong arguments at once.
         position = _POSITION.fullmatch(after or "0-0-0") if isinstance(after, str | None) else None
@@ -102,7 +101,7 @@ class Output:
     def _begin(self, wait: ResultWait) -> _OutputCursor:
         with suppress(BrokerError):  # The cursor waits for the end of an outage.
             wait.check_id()
-        rows = OutputRows(results(self._queue).table, self._queue, wait.event_id)
+        rows = OutputRows(results(wait.queue).table, wait.queue, wait.event_id)
         return _OutputCursor(rows, wait, *self._position)
 
 

@@ -26,11 +26,15 @@ from postroom.base.wire.tenants import is_chosen, whole_id
 from postroom.base.wire.values import result_type
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 from postroom.extend import (
+    Address,
     Route,
+    addresses_in_use,
     broker,
     current,
     current_tenant,
     find_assignment,
+    former_addresses,
+    id_at,
     is_remote,
     owning_queue,
     running,
@@ -38,6 +42,7 @@ from postroom.extend import (
 )
 
 from .flows.signals import has_flow
+from .former_calls import find_call
 from .locate import EventFacts, find_closure, in_history, locate
 from .results import outcomes
 from .results.result_notes import read_note
@@ -86,8 +91,13 @@ class ResultWait:
         self._given_id = event_id
         self._route = route
         self._tenant = current_tenant()
+        address = Address.of(route)
+        if may_be_id(route.name, event_id):
+            event_id = id_at(address, route, event_id)
         event_id = whole_id(event_id, self._tenant, route.job)
-        self._queue = route.name
+        self._present_id = event_id
+        self._id_check_interval = ID_CHECK_INTERVAL
+        self.queue = route.name
         self._function = function
         self.event_id = event_id
         kind = "flow" if has_flow(route.name) else "job"
@@ -114,11 +124,23 @@ class ResultWait:
         """Finds out under which id the event is stored. Raises PostroomError if the id belongs to a tenant whom the
         caller has not named, and BrokerError."""
         self._id_checked = time.monotonic()
-        if not is_chosen(self.event_id):
+        if not is_chosen(self.event_id) and not former_addresses(self._route):
             return
         with self._lookups:
-            self.event_id = find_id(broker(), self._route, self._given_id, self._tenant)
-            refuse_unless_found(broker(), self._queue, self.event_id, self._tenant)
+            if addresses_in_use(broker(), self._route):
+                self._follow_call()
+            else:
+                self.event_id = find_id(broker(), Address.of(self._route), self._given_id, self._tenant)
+            refuse_unless_found(broker(), self.queue, self.event_id, self._tenant)
+
+    def _follow_call(self) -> None:
+        """Turns to the name under which the call has ended or will end. An old worker may change that at any time."""
+        self._id_check_interval = MAX_POLL_INTERVAL
+        call = find_call(broker(), self._route, self._given_id, self._tenant)
+        if call.awaits_forwarding:
+            self.queue, self.event_id = self._route.name, self._present_id
+        else:
+            self.queue, self.event_id = call.queue, call.event_id
 
     def wait(self) -> Any:
         while (row := self._poll()) is None:
@@ -149,7 +171,7 @@ class ResultWait:
         Raises JobFailed, and after the timeout ResultTimeout or BrokerError. Raises PostroomError if a handler would
         wait for its own queue."""
         is_last = time.monotonic() - self._began >= self._timeout
-        results(self._queue)  # raises Unsupported if there is no table, which waiting would not change
+        results(self.queue)  # raises Unsupported if there is no table, which waiting would not change
         try:
             if (row := self._find_result(is_last=False)) is not None:
                 return row
@@ -173,9 +195,9 @@ class ResultWait:
     def _find_result(self, *, is_last: bool) -> StoredOutcome | None:
         """Returns the row of an event that is done. Raises JobFailed if it has ended otherwise. If it has not ended,
         this returns None, or with ``is_last`` raises ResultTimeout."""
-        if is_last or time.monotonic() - self._id_checked >= ID_CHECK_INTERVAL:
+        if is_last or time.monotonic() - self._id_checked >= self._id_check_interval:
             self.check_id()
-        stored = outcomes.stored_outcome(broker(), self._queue, self.event_id)
+        stored = outcomes.stored_outcome(broker(), self.queue, self.event_id)
         if stored is not None and stored.outcome is Outcome.SUCCEEDED and not self._looks_for_later_job():
             return stored
         if not is_last and not self._may_have_ended(stored):
@@ -193,7 +215,7 @@ class ResultWait:
 
     def _locate(self) -> EventFacts:
         with self._lookups:
-            return locate(broker(), self._queue, self.event_id)
+            return locate(broker(), self.queue, self.event_id)
 
     def _looks_for_later_job(self) -> bool:
         """Returns whether to ask the broker for a job that reuses the id of one that has succeeded. RabbitMQ would
@@ -207,7 +229,7 @@ class ResultWait:
             return False
         self._history_read = time.monotonic()
         with self._lookups:  # A command that lacks the application writes no row.
-            recorded = in_history(broker(), self._queue, self.event_id)
+            recorded = in_history(broker(), self.queue, self.event_id)
         return recorded is not None and recorded.outcome is not Outcome.SUCCEEDED
 
     def _build_timeout_error(self, facts: EventFacts) -> ResultTimeout:
@@ -215,19 +237,19 @@ class ResultWait:
         job's. Such an id cannot be refused earlier, because the caller may have chosen it as the ``event_id`` for
         this job."""
         other_job = job_in_id(self._given_id)
-        assignment = find_assignment(self._queue)
+        assignment = find_assignment(self.queue)
         is_unseen = facts.state is EventState.UNKNOWN or facts.is_guess
         may_be_other_job = is_unseen and self._job and other_job != self._job
         if may_be_other_job and assignment is not None and other_job in assignment.jobs:
             return ResultTimeout(
                 f"job {self._job!r} has no result for {self._given_id} {self._describe_wait()}: "
-                f"the id may be wrong, because it ends in {other_job!r}, another job of the queue {self._queue!r}. "
+                f"the id may be wrong, because it ends in {other_job!r}, another job of the queue {self.queue!r}. "
                 "If that job has returned the id, ask it for the result"
             )
         with self._lookups:
-            closure = find_closure(broker(), self._queue, self.event_id, facts)
+            closure = find_closure(broker(), self.queue, self.event_id, facts)
         reason = _describe_location(facts) if closure is None else _REASONS_BY_CLOSURE[closure.kind]
-        if is_remote(self._queue) and facts.state is EventState.UNKNOWN:
+        if is_remote(self.queue) and facts.state is EventState.UNKNOWN:
             reason += ". The other service must keep the job's results, with RabbitMQ in the database that you use"
         return ResultTimeout(f"{self._subject} has no result {self._describe_wait()}: {reason}")
 
@@ -235,7 +257,7 @@ class ResultWait:
         return "after the test's jobs have run" if self._have_jobs_run else f"after {self._timeout:g} s"
 
     def _refuse_own_queue(self) -> None:
-        if (attempt := running.get()) is not None and self._queue in (attempt.queue, owning_queue(attempt.queue)):
+        if (attempt := running.get()) is not None and self.queue in (attempt.queue, owning_queue(attempt.queue)):
             raise PostroomError(
                 f"a job of queue {attempt.queue!r} cannot wait for {self._subject}, which may need its slot: "
                 "call the function directly, give the job another queue, or use the steps of a flow"

@@ -4,7 +4,7 @@ named."""
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from msgspec import structs
 
@@ -15,10 +15,10 @@ from postroom.base.wire.states import CancelOutcome, Outcome
 from postroom.base.wire.tenants import NO_TENANT, Tenant, is_chosen, split_id, tenants_range, whole_id
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import (
+    Address,
     Broker,
     CancelRequest,
     Extension,
-    Route,
     cancel,
     current,
     former_id_in_broker,
@@ -38,13 +38,13 @@ TIMEOUT: Final = 2.0
 """Seconds for which a change that could do without the broker waits for a lookup."""
 
 
-def find_id(broker: Broker, route: Route[Any], given_id: str, tenant: Tenant) -> str:
+def find_id(broker: Broker, address: Address, given_id: str, tenant: Tenant) -> str:
     """Returns the id under which the stores have the job that a caller with this tenant means. Raises BrokerError."""
-    queue = route.name
-    event_id = whole_id(given_id, tenant, route.job)
+    queue = address.queue
+    event_id = whole_id(given_id, tenant, address.job)
     if not may_be_id(queue, event_id) or not split_id(event_id)[1]:
         return event_id
-    runs_once = skips_duplicates(queue, route.job)
+    runs_once = skips_duplicates(queue, address.job)
     if given_id == event_id and not runs_once:
         return event_id  # ``enqueue`` has returned it, so an older job is not meant.
     old_id = former_id(broker, queue, event_id)

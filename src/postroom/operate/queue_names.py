@@ -11,6 +11,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
+from postroom.core.queues.former_names import stated_addresses
 from postroom.core.queues.groups import declared_groups, expand_groups
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
@@ -52,16 +53,20 @@ def with_flow_queues(broker: Broker, queue: str) -> list[str]:
 
 
 def with_parts(broker: Broker, queue: str) -> list[str]:
-    """Returns ``queue``, followed by the others that run its work: that of a flow's parallel steps, or the own queues
-    of Django's tasks. A flow's signals run no code of the application, and a paused flow can still be cancelled."""
+    """Returns ``queue``, followed by the others that run its work: that of a flow's parallel steps, those of its
+    former names, or the own queues of Django's tasks. A flow's signals run no code of the application, and a paused
+    flow can still be cancelled."""
     assignment = registry.assignments().get(queue)
     if assignment is None:
         return [name for name in with_flow_queues(broker, queue) if name != signals_queue(queue)]
+    jobs = (assignment, *assignment.jobs.values())
+    former_names = [address.queue for job in jobs for address in stated_addresses(job) if not address.job]
+    names = list(dict.fromkeys([queue, *former_names]))
     if assignment.role is QueueRole.FLOW:
-        return [queue, steps_queue(queue)]
+        return [part for name in names for part in (name, steps_queue(name))]
     if assignment.declared_by is DeclaredBy.DJANGO_TASKS:
         return [queue, *assignment.companions]
-    return [queue]
+    return [name for name in names if name == queue or broker.has_queue(name)]
 
 
 def group_names() -> list[str]:

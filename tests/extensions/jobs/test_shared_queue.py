@@ -281,8 +281,8 @@ def test_a_call_by_name_runs_before_the_queues_count_as_empty(stage):
 
 
 @pytest.mark.medium
-def test_a_call_of_a_job_with_its_own_queue_in_other_code_is_only_reported(stage):
-    send_without_importing(stage, "job('known')(lambda n: None).enqueue(1)")
+def test_a_schedules_call_under_the_name_of_a_shared_job_is_only_reported(stage):
+    send_without_importing(stage, "queue_json_publish(Queue('known'), {}, event_id='known@2027-03-01T07:00:00Z')")
     stage.consumer("--all", app=APP)
     stage.until(lambda: "calls wait in the queue 'known', which has no worker; the job 'known' is on" in stage.log())
     assert stage.ns() == []

@@ -106,6 +106,8 @@ TRACEBACK: Final = "postroom-traceback"
 # These headers link the event to other work.
 PARENT: Final = "postroom-parent"
 """The queue and the id, with a space between them, of the event whose handler has published this one."""
+FIRST_ID: Final = "postroom-first-id"
+"""The id that a call had before it was forwarded into or out of a shared queue. Its job still sees this one."""
 SCHEDULE: Final = "postroom-schedule"
 """The schedule whose next run waits for this event. See ``schedule_header``."""
 STEP: Final = "postroom-step"

@@ -25,6 +25,7 @@ from postroom.core.publish.messages import tick_headers
 from postroom.core.queues import discovery, project, registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.detail_rules import detail_rules_of
+from postroom.core.queues.former_names import former_jobs, stated_addresses
 from postroom.core.queues.grace import declared_timeouts
 from postroom.core.queues.handler_classes import BatchWorker, Worker
 from postroom.core.runtime import stop_signal
@@ -348,6 +349,8 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
     """Returns the options of a queue and its handler, as they are sent to the consumer."""
     queue = assignment.queue
     options = assignment.options
+    jobs = {**former_jobs(queue.name), **assignment.jobs} if assignment.jobs else {}
+    former = [address for job in (assignment, *assignment.jobs.values()) for address in stated_addresses(job)]
     return QueueDeclaration(
         **structs.asdict(options),
         name=queue.name,
@@ -364,13 +367,14 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         policy=current().extensions.policy(queue.name, assignment.extensions),
         jobs={
             name: JobDeclaration(job.route.version, job.route.max_attempts, job.route.backoff, job.route.retry_for)
-            for name, job in assignment.jobs.items()
+            for name, job in jobs.items()
         },
         role=assignment.role,
         declared_timeouts=declared_timeouts(assignment),
         declared_by=assignment.declared_by,
         traits=assignment.traits,
         detail_rules=detail_rules_of(assignment),
+        former_queues=tuple(address.queue for address in former),
     )
 
 

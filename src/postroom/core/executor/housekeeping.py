@@ -62,7 +62,7 @@ class Housekeeping:
 
     def forward(self, relay: str) -> None:
         """Forwards the leftovers of each outbox, as the relay ``relay``. A database that hangs delays no other.
-        Also forwards the calls that wait under the name of a job on a shared queue."""
+        Also forwards the calls that wait under a former name, or under that of a job on a shared queue."""
         self._start_stray_calls()
         if current().database is not None or settings().outbox is not None:
             self._relay = relay
@@ -145,7 +145,8 @@ class Housekeeping:
             self._start(f"outbox {source.name}", partial(self._run_without_rests, chore))
 
     def _start_stray_calls(self) -> None:
-        if any(queue.is_shared for queue in list(current().registry.queues.values())):
+        registry = current().registry
+        if registry.successors or any(queue.is_shared for queue in list(registry.queues.values())):
             self._start(STRAY_CALLS, self._forward_stray_calls)
 
     def _forward_stray_calls(self) -> None:

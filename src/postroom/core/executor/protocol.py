@@ -47,7 +47,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 37
+PROTOCOL = 38
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -105,6 +105,7 @@ class QueueDeclaration(HandlerOptions, frozen=True, kw_only=True, array_like=Tru
     traits: QueueTraits = QueueTraits()
     retry_for: float | None = None
     detail_rules: dict[str, DetailRule] = msgspec.field(default_factory=dict)
+    former_queues: tuple[str, ...] = ()
 
     @property
     def ordered(self) -> bool:

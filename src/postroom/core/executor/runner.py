@@ -16,7 +16,7 @@ from postroom.base.masking import job_secrets
 from postroom.base.policy.retry_rule import RetryRule, deciding_error
 from postroom.base.policy.timeouts import is_caused_by_timeout
 from postroom.base.policy.verdict import FailureKind, is_acknowledged, newer_code_reason
-from postroom.base.signals import Retry
+from postroom.base.signals import Republished, Retry
 from postroom.base.system import time_of_day
 from postroom.base.system.interruption import raise_if_missed
 from postroom.base.system.threads import off_the_loop
@@ -29,6 +29,7 @@ from postroom.base.wire.reply import encode_result
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.class_attributes import name_instance, warn_about_ignored
 from postroom.core.queues.detail_rules import detail_rules_of
+from postroom.core.queues.former_names import find_successor
 from postroom.core.queues.options import HandlerKind
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.ending import Cause, Ending, Interest
@@ -36,8 +37,8 @@ from postroom.core.runtime.event_context import call_on_ended
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.handler_loop import current_loop
-from postroom.core.runtime.runtime import broker, current
-from postroom.errors import StepFailed, Unsupported
+from postroom.core.runtime.runtime import broker, current, settings
+from postroom.errors import PostroomError, StepFailed, Unsupported
 
 from .failure import Expired, Undecodable, failure
 from .protocol import Failed, Item
@@ -51,6 +52,10 @@ _CAUSES = {
     FailureKind.EXPIRED: Cause.EXPIRED,
     FailureKind.CANCELLED: Cause.INTERRUPTED,
 }
+
+
+class _Forwarded(Republished):
+    """The event continues in another queue, so it has not ended."""
 
 
 class QueueRunner:
@@ -200,7 +205,8 @@ class QueueRunner:
         try:
             for extension in self._select(Extension.on_failure, item.headers):
                 extension.on_failure(self.name, item, error, failed)
-            self._report_if_ended(item, failed)
+            if not isinstance(error, _Forwarded):
+                self._report_if_ended(item, failed)
         except Retry as retry:
             return failure(self.name, item.place, retry, seconds, {}, checkpointed=failed.checkpointed)
         return failed
@@ -272,6 +278,8 @@ class QueueRunner:
 
     def _check(self, item: Item) -> None:
         headers = item.headers
+        if self._assignment.jobs and self._assignment.job_named(h.name_of(headers)) is None:
+            self._forward_if_moved(item)
         deadline = h.moment(headers, h.DEADLINE)
         if h.LIFETIME in headers and (lifetime := h.moment(headers, h.LIFETIME)):
             deadline = item.published + lifetime
@@ -286,6 +294,21 @@ class QueueRunner:
                 f"queue {self.name!r} has a batch handler, which returns no results for requests or steps; "
                 "publish to it instead"
             )
+
+    def _forward_if_moved(self, item: Item) -> None:
+        """Forwards the call of a job that has left this shared queue, and then raises Republished."""
+        from postroom.core.relay.stray_calls import readdressed  # most executors do not need it
+
+        successor = find_successor(self.name, item.headers)
+        if successor is None:
+            return
+        target = successor.route.name
+        call = readdressed(self.name, item, successor)
+        try:
+            off_the_loop(partial(broker().publish, target, [call], 0, settings().publish_timeout))
+        except (PostroomError, TimeoutError) as error:
+            raise Retry(f"it cannot be forwarded to {target}: {error}") from error
+        raise _Forwarded(f"it was forwarded to {target}")
 
     def _has_begun(self, item: Item) -> bool:
         return any(extension.has_begun(self.name, item) for extension in self._select(Extension.has_begun))
@@ -308,7 +331,7 @@ class QueueRunner:
         name = h.name_of(headers)
         if not name:
             raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
-        assignment = self._assignment.jobs.get(name)
+        assignment = self._assignment.job_named(name)
         if assignment is None:
             raise Undecodable(newer_code_reason(headers, None), FailureKind.NEWER)
         return assignment

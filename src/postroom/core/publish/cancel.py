@@ -11,22 +11,29 @@ long.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from postroom.base.system import time_of_day
+from postroom.base.system.threads import call_with_timeout
 from postroom.base.wire.message import may_be_id
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.tenants import whole_id
 from postroom.core.queues import registry
-from postroom.core.queues.queue import QueueLike
+from postroom.core.queues.former_names import Address, addresses_in_use, former_addresses, id_at
+from postroom.core.queues.queue import QueueLike, Route
 from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
 from postroom.core.runtime.tenant import current_tenant
+from postroom.errors import BrokerError
 
 from .caller_transaction import joins_at_call
 from .cancelled_ids import remember_cancelled
 from .publish import in_thread, refuse_async
+
+LOOKUP_TIMEOUT: Final = 2.0
+"""Seconds for which a cancellation waits to learn whether a job on a shared queue has had one of its own."""
 
 
 def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
@@ -46,10 +53,42 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     route = registry.find_route(queue)
     if not may_be_id(route.name, event_id):
         return False
+    # The present address comes last, so that a call is not missed while it is forwarded.
+    addresses = (*_former_addresses(route), Address.of(route))
+    answers = [_cancel_at(address, route, event_id, running=running, connection=connection) for address in addresses]
+    if True in answers:
+        return True
+    return None if None in answers else False
+
+
+def cancel_replaced(route: Route[Any], event_id: str, connection: Any) -> None:
+    """Cancels the call that waits under a former name, and whose id a new call replaces."""
+    for address in _former_addresses(route):
+        _cancel_at(address, route, event_id, running=False, connection=connection)
+
+
+async def acancel_replaced(route: Route[Any], event_id: str, connection: Any) -> None:
+    """Does what ``cancel_replaced`` does, from async code."""
+    if former_addresses(route):
+        await in_thread(partial(cancel_replaced, route, event_id), connection)
+
+
+def _former_addresses(route: Route[Any]) -> list[Address]:
+    """Returns the former addresses that may have calls. A cancellation in a transaction does without the broker."""
+    addresses = former_addresses(route)
+    stated = [address for address in addresses if address in current().registry.successors]
+    if stated == addresses:
+        return stated
+    with suppress(BrokerError, TimeoutError):
+        return call_with_timeout(partial(addresses_in_use, broker(), route), "postroom-cancel", LOOKUP_TIMEOUT)
+    return stated
+
+
+def _cancel_at(address: Address, route: Route[Any], event_id: str, *, running: bool, connection: Any) -> bool | None:
     tenant = current_tenant()
-    event_id = whole_id(event_id, tenant, route.job)
+    event_id = whole_id(id_at(address, route, event_id), tenant, address.job)
     request = CancelRequest(
-        route.name, event_id, running=running, connection=connection, job=route.job, tenant=tenant
+        address.queue, event_id, running=running, connection=connection, job=address.job, tenant=tenant
     )
     remember_cancelled(request.queue, request.event_id)
     if connection is None and (database := current().database) is not None and database.can_wait():

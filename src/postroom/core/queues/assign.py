@@ -96,7 +96,15 @@ class Assignment(Struct, frozen=True):
 
     def for_event(self, headers: Headers) -> Assignment:
         """Returns the assignment of the event's job if the queue is shared and knows it, and otherwise this one."""
-        return self.jobs.get(h.name_of(headers), self) if self.jobs else self
+        return (self.job_named(h.name_of(headers)) or self) if self.jobs else self
+
+    def job_named(self, name: str) -> Assignment | None:
+        """Returns the job of this shared queue that has the name, or has had it."""
+        if name in self.jobs:
+            return self.jobs[name]
+        entries = {name, f"{self.route.name}/{name}"}
+        renamed = (job for job in self.jobs.values() if entries.intersection(job.specification["formerly"] or ()))
+        return next(renamed, None)
 
     @property
     def key_rules(self) -> KeyRules | None:
@@ -296,6 +304,8 @@ def make_assignment(
     schedule = None
     if specification["every"] is not None:
         schedule = _schedule(queue, specification["every"], specification["missed"])
+    if specification["formerly"]:
+        extensions += ("former_names",)
     if options.once:
         extensions += ("once",)
     if options.keep_results is not None:

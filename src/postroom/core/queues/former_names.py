@@ -4,7 +4,7 @@ Workers forward a job's calls from these addresses (``core/relay/stray_calls.py`
 queue's name, so each of its former names stays declared, and the flows there finish in place.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
@@ -16,6 +16,9 @@ from postroom.errors import DeclarationError
 
 from .assign import Assignment
 from .queue import Route
+
+if TYPE_CHECKING:
+    from postroom.brokers.base import Broker
 
 
 class Address(Struct, frozen=True):
@@ -58,6 +61,45 @@ def former_addresses(route: Route[Any]) -> list[Address]:
     if route.job and own_queue not in addresses and find_successor(route.job, {}) is not None:
         addresses.append(own_queue)
     return addresses
+
+
+def addresses_in_use(broker: Broker, route: Route[Any]) -> list[Address]:
+    """Returns the ``former_addresses``, without a job's own queue that is neither stated nor exists. Raises
+    BrokerError."""
+    stated = current().registry.successors
+    return [
+        address for address in former_addresses(route) if address in stated or broker.queues_in_use([address.queue])
+    ]
+
+
+def id_at(address: Address, route: Route[Any], event_id: str) -> str:
+    """Returns an id without the name that it has got at another of the route's addresses. An id that ``enqueue`` has
+    returned under any name thus finds the call under each."""
+    for other in (Address.of(route), *former_addresses(route)):
+        if other.job and other.job != address.job and event_id.endswith(f"@{other.job}"):
+            return address.id_from(other, event_id)
+    return event_id
+
+
+def former_queues() -> list[str]:
+    """Returns the queues that ``formerly`` names, and that have no handler any more."""
+    registry = current().registry
+    return sorted({address.queue for address in list(registry.successors)}.difference(registry.assignments))
+
+
+def former_jobs(queue: str) -> dict[str, Assignment]:
+    """Returns the jobs that were renamed in a shared queue or have left it, by their former names."""
+    successors = list(current().registry.successors.items())
+    return {address.job: job for address, job in successors if address.queue == queue and address.job}
+
+
+def names_of_flow(queue: str) -> list[str]:
+    """Returns the present name and the former ones of the flow with this queue, or only the queue."""
+    registry = current().registry
+    flow = registry.successors.get(Address(queue)) or registry.assignments.get(queue)
+    if flow is None or flow.role is not QueueRole.FLOW:
+        return [queue]
+    return [flow.route.name, *(address.queue for address in stated_addresses(flow))]
 
 
 def find_successor(queue: str, headers: Headers) -> Assignment | None:

@@ -1,25 +1,30 @@
-"""Forwards the calls that wait under the name of a job whose queue is shared.
+"""Forwards the calls that wait under a name which no worker serves: a job's former name, or the name of a job whose
+queue is shared.
 
-A service that does not import the job publishes to a queue of the job's name, which no worker serves. The calls are
-taken through a session, so two workers never forward the same one, and a crash loses none.
+A delayed call is forwarded when it is due, and a dead letter when it has been requeued. The calls are taken through a
+session, so two workers never forward the same one, and a crash loses none.
 """
 
 import asyncio
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Callable, Generator
 from contextlib import closing, suppress
 from functools import partial
-from itertools import takewhile
 from typing import Final
 
+from msgspec import structs
+
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message, id_for_job
-from postroom.base.wire.tick_ids import is_tick_id
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.tick_ids import due_of, is_tick_id, tick_id
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, Listener
+from postroom.core.queues.assign import Assignment
+from postroom.core.queues.former_names import Address, find_successor, former_queues
 from postroom.core.runtime.runtime import current, new_broker, settings
 from postroom.errors import job_is_on
 
@@ -28,49 +33,124 @@ log = logging.getLogger("postroom")
 BATCH_SIZE: Final = 500
 DELIVERY_TIMEOUT: Final = 2.0
 PROBE_INTERVAL: Final = 60.0
-"""Seconds between two looks at a broker that cannot list its queues, and may have to be asked for each name."""
+"""Seconds between two looks for the names of shared jobs, at a broker that may have to be asked for each name."""
+
+_KEY_HEADERS: Final = (h.KEY, h.ORDER_BY, h.FAIR_KEY, h.FAIR_BY, h.LIMIT_KEY, h.LIMIT_BY, h.UNIQUE_BY, h.UNIQUE_KEY)
+
+Redirect = Callable[[Message], tuple[str, Message] | None]
+"""Returns an event's new queue and its form there, or None if it stays."""
 
 
 class StrayCalls:
-    """Looks for such calls on behalf of one process, and warns once about each job."""
+    """Looks for such calls on behalf of one process, and logs once about each name."""
 
     def __init__(self) -> None:
-        self._next_look = 0.0
-        self._warnings: set[str] = set()
+        self._next_probe = 0.0
+        self._logged: set[str] = set()
+        self._has_copied_controls = False
 
     def forward(self) -> Generator[None]:
         """Forwards the calls that are due, one batch in each step. Raises BrokerError and PublishError."""
-        shared_queues = _shared_queues_by_job()
-        if not shared_queues or time.monotonic() < self._next_look:
+        is_probing = time.monotonic() >= self._next_probe
+        shared_queues = _shared_queues_by_job() if is_probing else {}
+        sources = {*former_queues(), *shared_queues}
+        if not sources and self._has_copied_controls:
             return
         with closing(new_broker(settings().broker, settings().secrets)) as broker:
-            if not broker.lists_queues:
-                self._next_look = time.monotonic() + PROBE_INTERVAL
-            for job in unserved_queues(broker, set(shared_queues)):
-                yield from self._forward_job(broker, job, shared_queues[job])
+            if is_probing and not broker.lists_queues:
+                self._next_probe = time.monotonic() + PROBE_INTERVAL
+            if not self._has_copied_controls:
+                _copy_controls(broker)
+                self._has_copied_controls = True
+            for source in unserved_queues(broker, sources):
+                yield from self._forward_queue(broker, source, shared_queues.get(source, []))
 
-    def _forward_job(self, broker: Broker, job: str, queues: list[str]) -> Generator[None]:
-        while first := broker.peek(job, 1):
-            if len(queues) > 1 or not _is_sent_by_name(first[0]):
-                self._warn_once(
-                    f"calls wait in the queue {job!r}, which has no worker{job_is_on(job, queues)}. To run them, "
-                    f'declare a @job("{job}") that enqueues it'
+    def _forward_queue(self, broker: Broker, source: str, shared_queues: list[str]) -> Generator[None]:
+        redirect = partial(self._redirect, source)
+        while unserved_queues(broker, {source}):
+            if not _is_renamed(source) and not _has_forwardable_call(broker, source):
+                self._log_once(
+                    logging.WARNING,
+                    f"calls wait in the queue {source!r}, which has no worker{job_is_on(source, shared_queues)}. "
+                    "They are not forwarded, because their order would be lost, or no single job claims them with "
+                    "formerly. To run them, declare their job as it was until they have ended",
                 )
                 return
-            self._warn_once(
-                f"calls that were sent to {job!r} are forwarded to its queue {queues[0]!r}. They start sooner if the "
-                f"sender publishes to Queue({queues[0]!r}) with name={job!r}"
-            )
-            if not forward_events(
-                broker, job, queues[0], accept=_is_sent_by_name, convert=partial(_addressed_to, job)
-            ):
+            if not asyncio.run(_forward_batch(broker, source, redirect)):
                 return
             yield
 
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            log.warning("%s", text)
+    def _redirect(self, source: str, message: Message) -> tuple[str, Message] | None:
+        successor = _successor_of(source, message)
+        if successor is None:
+            return None
+        route = successor.route
+        if source == route.job and _is_sent_by_name(message):
+            self._log_once(
+                logging.WARNING,
+                f"calls that were sent to {source!r} are forwarded to its queue {route.name!r}. They start sooner if "
+                f"the sender publishes to Queue({route.name!r}) with name={source!r}",
+            )
+        else:
+            self._log_once(logging.INFO, f"the calls of {route.label} that wait in {source} move to {route.name}")
+        return route.name, readdressed(source, message, successor)
+
+    def _log_once(self, level: int, text: str) -> None:
+        if text not in self._logged:
+            self._logged.add(text)
+            log.log(level, "%s", text)
+
+
+def _is_renamed(queue: str) -> bool:
+    """Returns whether ``formerly`` claims every event of the queue."""
+    return Address(queue) in current().registry.successors
+
+
+def _has_forwardable_call(broker: Broker, source: str) -> bool:
+    """Returns False if the queue's first calls must all stay. RabbitMQ shows none that have a key."""
+    first_calls = broker.peek(source, BATCH_SIZE)
+    return not first_calls or any(_successor_of(source, call) is not None for call in first_calls)
+
+
+def _successor_of(source: str, message: Message) -> Assignment | None:
+    if is_tick_id(message.id) and h.NAME not in message.headers and not _is_renamed(source):
+        return None  # A job on a shared queue has no schedule, so this is another job of the same name.
+    return find_successor(source, message.headers)
+
+
+def readdressed(source: str, message: Message, successor: Assignment) -> Message:
+    """Returns the copy of a call that goes from the queue ``source`` to its job's present queue. It keeps its keys,
+    which a consumer treats as after a change of the queue's options."""
+    route = successor.route
+    name = h.name_of(message.headers)
+    former = Address(source, name) if Address(source, name) in current().registry.successors else Address(source)
+    headers = dict(message.headers) if route.has_keys else _without_keys(message.headers)
+    if route.job:
+        headers[h.NAME] = route.job
+    elif former.job:
+        del headers[h.NAME]
+    due = due_of(source, message.id)
+    if due is not None:  # While old and new workers run, both publish this tick.
+        return Message(tick_id(route.name, due), message.body, headers, message.published)
+    # A flow knows its step by the id, which is the same in every queue.
+    event_id = message.id if h.STEP in headers else Address.of(route).id_from(former, message.id)
+    if event_id != message.id and not _is_sent_by_name(message):
+        headers.setdefault(h.FIRST_ID, message.id)
+    return Message(event_id, message.body, headers, message.published)
+
+
+def _copy_controls(broker: Broker) -> None:
+    """Gives each renamed queue the limits and the paused keys that were set at run time under its former name. A
+    later change under the present name stays."""
+    if broker.controls is None:
+        return
+    for address, successor in list(current().registry.successors.items()):
+        if address.job or successor.route.job:
+            continue  # The controls of a shared queue belong to all its jobs.
+        after = ("", "")
+        while controls := broker.controls.of_queue(address.queue, BATCH_SIZE, after):
+            broker.controls.change([structs.replace(control, queue=successor.route.name) for control in controls])
+            after = (controls[-1].key, controls[-1].setting)
 
 
 def _shared_queues_by_job() -> dict[str, list[str]]:
@@ -96,35 +176,26 @@ def unserved_queues(broker: Broker, names: set[str]) -> list[str]:
 
 
 def _is_sent_by_name(message: Message) -> bool:
-    """Returns False if the event shows that its queue has a handler in other code, as during a deploy, or if
-    somebody awaits its result from there."""
+    """Returns False if the event shows that its queue has had a handler, or if somebody awaits its result."""
     has_own_handler = h.CALL in message.headers or h.GENERATION in message.headers
-    return not has_own_handler and not h.awaits_result(message.headers) and not is_tick_id(message.id)
+    return not has_own_handler and not h.awaits_result(message.headers)
 
 
-def _without_keys(message: Message) -> Message:
-    """Removes the keys that an event had in its former queue."""
-    key_headers = (h.KEY, h.ORDER_BY, h.FAIR_KEY, h.FAIR_BY, h.LIMIT_KEY, h.LIMIT_BY)
-    headers = {name: value for name, value in message.headers.items() if name not in key_headers}
-    return Message(message.id, message.body, headers, message.published)
+def _without_keys(headers: Headers) -> Headers:
+    return {name: value for name, value in headers.items() if name not in _KEY_HEADERS}
 
 
-def forward_events(
-    broker: Broker,
-    source: str,
-    target: str,
-    *,
-    accept: Callable[[Message], bool] = lambda message: True,
-    convert: Callable[[Message], Message] = _without_keys,
-) -> int:
-    """Moves a batch of due events to another queue, up to the first that ``accept`` refuses, and returns their
-    number. Raises BrokerError and PublishError."""
-    return asyncio.run(_forward_batch(broker, source, target, accept, convert))
+def forward_events(broker: Broker, source: str, target: str) -> int:
+    """Moves a batch of due events to another queue, without their keys, and returns their number. Raises BrokerError
+    and PublishError."""
+
+    def redirect(message: Message) -> tuple[str, Message]:
+        return target, Message(message.id, message.body, _without_keys(message.headers), message.published)
+
+    return asyncio.run(_forward_batch(broker, source, redirect))
 
 
-async def _forward_batch(
-    broker: Broker, source: str, target: str, accept: Callable[[Message], bool], convert: Callable[[Message], Message]
-) -> int:
+async def _forward_batch(broker: Broker, source: str, redirect: Redirect) -> int:
     timeout = settings().publish_timeout
     receiver = _DeliveryCollector()  # type: ignore[abstract]  # The other callbacks are meant to do nothing.
     session = broker.session(asyncio.get_running_loop(), receiver, f"forwarder of {source}")
@@ -134,18 +205,19 @@ async def _forward_batch(
         with suppress(TimeoutError):  # Another worker has taken them.
             await asyncio.wait_for(receiver.has_deliveries.wait(), DELIVERY_TIMEOUT)
         session.unsubscribe(source)
-        deliveries = list(takewhile(lambda delivery: accept(delivery.message), receiver.deliveries))
-        if deliveries:
-            calls = [convert(delivery.message) for delivery in deliveries]
-            await asyncio.to_thread(broker.publish, target, calls, 0, timeout)
-            session.ack(deliveries)
-        return len(deliveries)
+        batches: defaultdict[str, list[tuple[Delivery, Message]]] = defaultdict(list)
+        for delivery in receiver.deliveries:
+            if (redirected := redirect(delivery.message)) is None:
+                session.give_back([delivery])
+            else:
+                target, call = redirected
+                batches[target].append((delivery, call))
+        for target, batch in batches.items():
+            await asyncio.to_thread(broker.publish, target, [call for _, call in batch], 0, timeout)
+            session.ack([delivery for delivery, _ in batch])
+        return sum(map(len, batches.values()))
     finally:
         await session.close()
-
-
-def _addressed_to(job: str, message: Message) -> Message:
-    return Message(id_for_job(job, message.id), message.body, message.headers | {h.NAME: job}, message.published)
 
 
 class _DeliveryCollector(Listener):

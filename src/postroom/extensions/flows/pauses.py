@@ -79,6 +79,11 @@ def inherited_targets(queue: str, event: Message) -> list[PauseTarget]:
     return targets
 
 
+def former_targets(queues: Sequence[str], event: Message, rules: KeyRules | None) -> list[PauseTarget]:
+    """Returns the targets whose pause would have stopped this event under its job's former names."""
+    return [target for queue in queues for target in (PauseTarget(queue), *_key_target(queue, event, rules))]
+
+
 def headers_for_item(queue: str, flow: Message, job_queue: str = "") -> Headers:
     """Returns the headers by which an item inherits the targets of its flow, whose queue the header ``STEP`` names.
     ``job_queue`` is the queue of a job that runs outside it."""

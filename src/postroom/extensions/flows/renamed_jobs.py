@@ -1,9 +1,10 @@
-"""Recognises a job or a flow whose function has been renamed, and which keeps its name with ``@job("old")``."""
+"""Recognises a job or a flow whose function has been renamed, and which keeps its name with ``@job("old")``
+or states it in ``formerly``."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from postroom.extend import assignments, find_assignment
+from postroom.extend import Address, assignments, current, find_assignment, former_addresses
 from postroom.extensions.calls.definition import definition_of
 
 from .fingerprint import Details, StepSource
@@ -16,11 +17,12 @@ def bare_name(location: str) -> str:
 
 
 def jobs_among(functions: Iterable[Callable[..., Any]]) -> dict[str, str]:
-    """Returns the locations of those functions that are jobs or flows, by their declared names."""
+    """Returns the locations of those functions that are jobs or flows, by their present and former names."""
     return {
-        job.route.job or job.route.name: location_of(function)
+        address.job or address.queue: location_of(function)
         for function in functions
         if (job := definition_of(function)) is not None
+        for address in (*former_addresses(job.route), Address.of(job.route))
     }
 
 
@@ -46,6 +48,8 @@ def is_still_declared(location: str, details: Details) -> bool:
     """Returns whether a job with another function has the name of the one that a checkpoint has called at this
     location."""
     name = next((name for name, stored in details.jobs.items() if stored == location), bare_name(location))
+    if any(name == (address.job or address.queue) for address in current().registry.successors):
+        return True
     for queue, assignment in assignments().items():
         namesake = assignment if queue == name else assignment.jobs.get(name)
         function = None if namesake is None else getattr(namesake.target, "function", None)
@@ -57,7 +61,8 @@ def is_still_declared(location: str, details: Details) -> bool:
 def present_location(location: str) -> str:
     """Returns the location of a parallel step's function. It differs if that is a job without options, which has
     been renamed within its module since the step was published."""
-    assignment = find_assignment(bare_name(location))
+    name = bare_name(location)
+    assignment = find_assignment(name) or current().registry.successors.get(Address(name))
     function = None if assignment is None else getattr(assignment.target, "function", None)
     job = definition_of(function)
     if job is None or job.has_own_queue:

@@ -28,6 +28,7 @@ from postroom.extend import (
     find_queue,
     find_route,
     joins_at_call,
+    names_of_flow,
     refuse_async,
     relayed_sources,
     role_of,
@@ -196,6 +197,20 @@ def signals_of(queue: QueueLike) -> Route[Any]:
 def receive(queue: str, event: Message, signal: Signal) -> None:
     """Carries out a signal for a flow of this queue: stores a notification, cancels the flow, or handles the timer or
     the timeout of a wait. It is idempotent."""
+    names = [queue]
+    if isinstance(signal, FlowNotification) and len(all_names := names_of_flow(queue)) > 1:
+        # A flow that has not begun may be waiting under any of its names.
+        names = [name for name in all_names if _has_begun(name, signal.flow)] or all_names
+    for name in names:
+        _receive(name, event, signal)
+
+
+def _has_begun(queue: str, flow: str) -> bool:
+    stored = FlowStore(queue).load(flow)
+    return stored is not None and not stored.is_cancelled
+
+
+def _receive(queue: str, event: Message, signal: Signal) -> None:
     store = FlowStore(queue, epoch=event.epoch)
     flow = signal.flow
     stored = store.load(flow)

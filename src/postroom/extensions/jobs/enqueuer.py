@@ -10,7 +10,17 @@ from msgspec import structs
 from postroom.base.text.guesses import option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
-from postroom.extend import PublishOptions, Route, asend, in_callers_transaction, messages_of, refuse_async, send
+from postroom.extend import (
+    PublishOptions,
+    Route,
+    acancel_replaced,
+    asend,
+    cancel_replaced,
+    in_callers_transaction,
+    messages_of,
+    refuse_async,
+    send,
+)
 from postroom.extensions.calls.definition import JobDefinition
 
 from .observer import Observer
@@ -66,6 +76,8 @@ class Enqueuer[**P]:
         refuse_async(f"{self._name}.enqueue", "aenqueue", self._options.connection)
         message = self._message(args, kwargs)
         send(self._route, [message], self._options)
+        if self._options.replace:
+            cancel_replaced(self._route, message.id, self._options.connection)
         return message.id
 
     @markcoroutinefunction
@@ -81,6 +93,8 @@ class Enqueuer[**P]:
             self._refuse_using()
             message = self._message(args, kwargs)
             await asend(self._route, [message], self._options)
+            if self._options.replace:
+                await acancel_replaced(self._route, message.id, self._options.connection)
             return message.id
 
         return in_callers_transaction(publish, structs.asdict(self._options), f"{self._name}.aenqueue")

@@ -85,8 +85,11 @@ def current_job() -> RunningJob:
         event = current_event()
     except LookupError:
         raise LookupError("no single job is running here: call current_job() inside a job or a flow") from None
+    attempt = running.get()
     job = _JobEvent(*structs.astuple(event))
-    vars(job)["_running"] = running.get()
+    if attempt is not None and (first_id := h.text(attempt.messages[0].headers, h.FIRST_ID)):
+        job = structs.replace(job, id=first_id)  # It may be the idempotency key of an earlier attempt.
+    vars(job).update(_running=attempt, _event=event)
     return job
 
 
@@ -107,6 +110,11 @@ class _JobEvent(Event, frozen=True, dict=True):
         if attempt is None:
             return False
         return _is_last(attempt, sys.exception())
+
+    def progress(
+        self, done: SupportsFloat | None = None, total: SupportsFloat | None = None, text: object = ""
+    ) -> None:
+        Event.progress(vars(self).get("_event", self), done, total, text)  # That has the id in the queue.
 
 
 def _is_last(attempt: Attempt, error: BaseException | None) -> bool:

@@ -9,7 +9,6 @@ does not know waits for newer code, and uses none of the queue's ``rate``.
 """
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from msgspec import structs
@@ -123,8 +122,8 @@ def _combine_jobs(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
     first = next(iter(jobs.values()))
     specification, options = merge_jobs(queue, first.kind, {name: job.specification for name, job in jobs.items()})
     extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))
-    handler = _dispatcher(partial(_select, jobs, options.timeout), first)
-    return structs.replace(
+    handler = _dispatcher(lambda: _select(shared), first)
+    shared = structs.replace(
         first,
         route=queue,
         target=handler,
@@ -137,6 +136,7 @@ def _combine_jobs(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
         declared_by=DeclaredBy.SHARED_QUEUE,
         option_place=OptionPlace.SHARED_QUEUE,
     )
+    return shared
 
 
 def _dispatcher(select: Callable[[], Callable[[Any], Any]], first: Assignment) -> Callable[[Any], Any]:
@@ -151,12 +151,13 @@ def _dispatcher(select: Callable[[], Callable[[Any], Any]], first: Assignment) -
     return handler
 
 
-def _select(jobs: dict[str, Assignment], longest: float | None) -> Any:
-    """Returns the handler of the running event's job. Starts that job's time limit if it differs from ``longest``,
-    the limit of the shared queue, and the event has none of its own."""
+def _select(shared: Assignment) -> Any:
+    """Returns the handler of the running event's job. Starts that job's time limit if it differs from that of the
+    shared queue, and the event has none of its own."""
     attempt = current_attempt()
     headers = attempt.messages[0].headers
-    job = jobs[h.name_of(headers)]
+    job = shared.for_event(headers)
+    longest = shared.options.timeout
     if job.options.timeout != longest and h.TIMEOUT not in headers and h.HARD_TIMEOUT not in headers:
         attempt.restart_time_limit(job.options.timeout)
     return job.target

@@ -34,6 +34,7 @@ from postroom.extend import (
     broker,
     current,
     find_assignment,
+    former_jobs,
     role_of,
 )
 
@@ -62,7 +63,7 @@ def retention(queue: str, job: str) -> float:
     assignment = find_assignment(queue)
     if assignment is None:
         return 0.0
-    job_assignment = assignment.jobs.get(job, assignment)
+    job_assignment = assignment.job_named(job) or assignment
     return job_assignment.options.keep_results or 0.0
 
 
@@ -75,7 +76,7 @@ def stores_outcomes(queue: str) -> bool:
 
 def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome | None:
     """Returns the outcome that is stored for an event, or None if there is none."""
-    if find_assignment(queue) is not None and not stores_outcomes(queue):
+    if find_assignment(queue) is not None and not stores_outcomes(queue) and not former_jobs(queue):
         return None
     rows = find_results(broker, queue)
     if rows is None:
@@ -188,7 +189,7 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
 def skips_duplicates(queue: str, job: str) -> bool:
     """Returns whether a later event with the same id would not run, so that discarding it must keep the result."""
     assignment = find_assignment(queue)
-    is_once = assignment is not None and assignment.jobs.get(job, assignment).options.once
+    is_once = assignment is not None and (assignment.job_named(job) or assignment).options.once
     return is_once or role_of(queue) is QueueRole.FLOW
 
 

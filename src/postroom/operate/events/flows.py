@@ -23,6 +23,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.lines.closures import stored_rules
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
+from postroom.core.queues.former_names import Address
 from postroom.core.queues.queue import QueueLike
 from postroom.core.queues.roles import owning_queue, role_of
 from postroom.core.relay.sources import publish_unrelayed
@@ -166,7 +167,7 @@ def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
     broker = runtime.broker()
     route = registry.find_route(queue)
     tenant = current_tenant()
-    flow_id = find_id(broker, route, flow_id, tenant)
+    flow_id = find_id(broker, Address.of(route), flow_id, tenant)
     refuse_unless_found(broker, route.name, flow_id, tenant)
     rewind_to_step(broker, route.name, flow_id, step)
 

@@ -75,10 +75,10 @@ class UnservedQueues:
         # A daemon thread, so that a broker which hangs cannot keep the process alive.
         search = in_background(partial(self._find_unserved, is_candidate, declared.project))
         names = await asyncio.wait_for(asyncio.wrap_future(search), TIMEOUT)
-        # Calls that wait under the name of a job on a shared queue are forwarded or reported by ``stray_calls``.
-        shared_jobs = {job for queue in declared.queues for job in queue.jobs or ()}
+        # Calls that wait under a former name, or that of a job on a shared queue, are left to ``stray_calls``.
+        forwarded = {name for queue in declared.queues for name in (*(queue.jobs or ()), *queue.former_queues)}
         for name in names:
-            if name not in self._reported_names and name not in shared_jobs:
+            if name not in self._reported_names and name not in forwarded:
                 self._reported_names.add(name)
                 _warn(name, prefixes)
         return names
