@@ -66,6 +66,7 @@ nav:
       - Cancel or reschedule a job: how-to/cancel.md
       - Schedules: how-to/schedules.md
       - Test your jobs: how-to/testing.md
+      - Change a job: how-to/change-a-job.md
       - Rate limits: how-to/limits.md
       - Fairness and priorities: how-to/fairness.md
       - Run jobs in order: how-to/order.md
