@@ -4,7 +4,7 @@ import os
 
 from sqlalchemy import create_engine
 
-from postroom import AsyncRun, Queue, Run, current_job, flow, job
+from postroom import AsyncRun, Queue, Run, Schedules, current_job, flow, job
 from postroom.sqlalchemy import bind
 
 from .acts import folder, note
@@ -14,6 +14,7 @@ bind(engine)
 
 IS_DEPLOYED = bool(os.environ.get("DEPLOYED"))
 partner = Queue("partner", rate="100/s")
+schedules = Schedules()
 
 
 def work(n: int) -> int:

@@ -182,7 +182,7 @@ def test_the_pauses_of_the_old_name_hold_for_the_new_one(stage):
 
 @pytest.mark.slow
 def test_a_stored_schedule_and_a_dead_letter_of_the_old_name_run_the_new_job(stage):
-    run(stage, OLD, 'Schedules().set("often", charge, {"n": 1}, every=1)')
+    run(stage, OLD, 'schedules.set("often", charge, {"n": 1}, every=1)')
     stage.broker.add_dead("invoice", [Message("failed", b'{"n": 2}', {}, 0.0)])
     start_worker(stage)
     command(stage, NEW, "dead", "requeue", "invoice", "--all")
