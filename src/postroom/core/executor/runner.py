@@ -46,6 +46,9 @@ from .slot import Slot
 
 _LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
+FORWARD_RETRY_DELAY = 5.0
+"""Seconds after which the call of a job that has left its shared queue is forwarded again, if that has failed."""
+
 _CAUSES = {
     FailureKind.DROP: Cause.DROPPED,
     FailureKind.REPUBLISHED: Cause.DROPPED,
@@ -307,7 +310,7 @@ class QueueRunner:
         try:
             off_the_loop(partial(broker().publish, target, [call], 0, settings().publish_timeout))
         except (PostroomError, TimeoutError) as error:
-            raise Retry(f"it cannot be forwarded to {target}: {error}") from error
+            raise Retry(f"it cannot be forwarded to {target}: {error}", after=FORWARD_RETRY_DELAY) from error
         raise _Forwarded(f"it was forwarded to {target}")
 
     def _has_begun(self, item: Item) -> bool:
