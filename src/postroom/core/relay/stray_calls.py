@@ -89,7 +89,7 @@ class StrayCalls:
             self._log_once(
                 logging.WARNING,
                 f"calls that were sent to {source!r} are forwarded to its queue {route.name!r}. They start sooner if "
-                f"the sender publishes to Queue({route.name!r}) with name={source!r}",
+                f"the sender names that queue, as a stub does with @job(remote=True, queue={route.name!r})",
             )
         else:
             self._log_once(logging.INFO, f"the calls of {route.label} that wait in {source} move to {route.name}")
