@@ -32,6 +32,7 @@ from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
 from postroom.operate.events.words import describe_closure, hit_phase
+lazy from postroom.operate.events.export import export_job
 
 from .app_and_broker import broker_for
 from .output import indent_lines, section
@@ -44,7 +45,13 @@ TIMEOUT = 10.0  # seconds to search for the job
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", nargs="?", default="", help="the queue; without it, all queues")
     parser.add_argument("id", metavar="ID", help="the job's id, or its beginning")
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    formats = parser.add_mutually_exclusive_group()
+    formats.add_argument("--json", action="store_true", help="print one JSON object")
+    formats.add_argument(
+        "--export",
+        action="store_true",
+        help="print the exact arguments, the headers and a flow's checkpoints, as the file for postroom replay",
+    )
 
 
 def run(args: Any) -> None:
@@ -52,7 +59,10 @@ def run(args: Any) -> None:
     story = find_event_story(broker, args.name, args.id, TIMEOUT)
     if story.now is None:
         raise PostroomError(" ".join([f"nothing is known about the job {story.id!r}.", *story.gaps]))
-    show(json_line(_fields(story)) if args.json else _format_story(story))
+    if args.export:
+        show(export_job(broker, story).as_json())
+    else:
+        show(json_line(_fields(story)) if args.json else _format_story(story))
 
 
 def _fields(story: EventStory) -> dict[str, Any]:

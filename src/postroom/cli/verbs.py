@@ -19,6 +19,7 @@ GROUPS = {
         "running": "show which jobs each worker is running now, and for how long",
         "search": "find jobs by an id, an order or a customer, and retry, cancel or drop them",
         "job": "show one job: its arguments, its attempts, and the jobs around it",
+        "replay": "run an exported job again in this process, to debug it",
         "flows": "show the flows that have not ended, and the steps of one",
         "peek": "show waiting jobs without running them",
         "schedule": "list the periodic jobs, or enqueue one now",

@@ -33,6 +33,8 @@ log = logging.getLogger("postroom")
 class Commits:
     """Implements ``runtime.database.TestRelay``. Any thread may use it."""
 
+    may_use_outbox = True
+
     def __init__(self, commit: Callable[[], None]) -> None:
         self.commit = commit
         self._lock = threading.RLock()
@@ -61,6 +63,12 @@ class Commits:
         with self._lock:
             self._writes.append(write)
         return True
+
+    def take_as_committed(self, rows: Sequence[OutboxRow]) -> None:
+        write = OutboxWrite(rows)
+        write.commit()
+        with self._lock:
+            self._writes.append(write)
 
     def database(self, binding: Any) -> Any:
         return self._of_sqlalchemy().database(binding)

@@ -60,6 +60,8 @@ class Drain(InlineConsumer):
     Without ``timeouts``, the timers of flows' waits are held back. With ``is_eager``, a job that fails is buried
     at once and the others still run, so that nothing is left for an unrelated enqueue to run."""
 
+    limits_runs = True
+
     def __init__(
         self,
         broker: MemoryBroker,
@@ -176,7 +178,7 @@ class Drain(InlineConsumer):
         return QueueRunner(registry.assignments()[queue], None if self._only is None else time.time, to_sync)
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
-        if self._runs == MAX_RUNS:
+        if self.limits_runs and self._runs == MAX_RUNS:
             raise PostroomError(
                 f"the queues are not empty after {MAX_RUNS:,} runs; does a job enqueue itself, or raise "
                 f"Retry, without end? So far: {self._counted()}"

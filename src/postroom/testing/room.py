@@ -346,7 +346,7 @@ def open_room() -> Iterator[Room]:
     broker.reset()
     # In the environment, so that neither a command of the test's nor a child can reach the real one by mistake.
     previous_url = os.environ.get(VARIABLE)
-    _set_broker(URL)
+    set_broker(URL)
     _room = room = Room(broker, TestTransaction())
     # Modules that the test imports stay imported, so what they declare and configure is shared with the real runtime.
     real = current()
@@ -358,7 +358,7 @@ def open_room() -> Iterator[Room]:
     finally:
         _room = None
         swap(real)
-        _set_broker(previous_url)
+        set_broker(previous_url)
         room._close()
 
 
@@ -368,7 +368,8 @@ def set_eager(is_eager: bool) -> None:
         _room.eager = is_eager
 
 
-def _set_broker(url: str | None) -> None:
+def set_broker(url: str | None) -> None:
+    """Names the broker in the environment, and so also for child processes."""
     if url is None:
         del os.environ[VARIABLE]
     else:

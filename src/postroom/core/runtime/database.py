@@ -161,7 +161,10 @@ class ApplicationDatabase(Protocol):
 
 
 class TestRelay(Protocol):
-    """What takes the place of the outbox and the relay in a test with ``postroom.testing``."""
+    """What takes the place of the outbox and the relay in a test with ``postroom.testing``, and in a replay."""
+
+    may_use_outbox: bool
+    """False if the application's database is in real use, so that its outbox must be neither written nor read."""
 
     def take(self, transaction: Any, rows: Sequence[Any]) -> bool:
         """Keeps rows of ``outbox.rows`` until their transaction commits. If it returns False, insert them."""

@@ -141,6 +141,8 @@ class Runtime:
         if self.test_relay is not None or version == self._outbox_checked:
             return
         if not suites.is_creating_test_database():
+            if self._inherits_test():
+                raise SettingsError(CHILD_OF_A_TEST)
             self.configuration.refuse_test()
             self._outbox_checked = version
 
@@ -158,12 +160,16 @@ class Runtime:
     def _knows_broker(self) -> bool:
         return self.runs_jobs or self.configuration.is_configured()
 
+    def _inherits_test(self) -> bool:
+        """Returns whether this is a child process of a test or of a replay, without a broker of its own."""
+        has_variable = self.test_relay is None and os.environ.get("POSTROOM_BROKER") == TEST_BROKER
+        return has_variable and self.configuration.settings().broker == TEST_BROKER
+
     def _create_broker(self, messages: Sequence[Message]) -> tuple[Broker, float]:
         self.lazy_imports.resolve_for_publisher()
         version = self.configuration.version
         timeout = self.configuration.publish_timeout()
-        inherits_test = self.test_relay is None and os.environ.get("POSTROOM_BROKER") == TEST_BROKER
-        if inherits_test and self.configuration.settings().broker == TEST_BROKER:
+        if self._inherits_test():
             if messages:
                 raise SettingsError(CHILD_OF_A_TEST)
             return self._checked_broker(), timeout  # it is not kept, so that a later publish is refused too

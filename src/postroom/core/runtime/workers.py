@@ -15,6 +15,14 @@ class Workers:
     """Whether a job's output is stored while the job runs, because somebody may be reading it meanwhile."""
     checks_database = True
     """Whether the application's database may be a copy, or be shared with other namespaces."""
+    database_prefix = ""
+    """The prefix of the queues in the application's database, if it is not checked."""
+    limits_steps = True
+    """Whether the steps of async flows have time limits."""
+    stores_failures_of_steps = True
+    """Whether a step's last failure becomes a checkpoint. Otherwise its exception ends the attempt."""
+    stores_results_of_tasks = True
+    """Whether Django's tasks have rows in the application's database."""
 
     def history_options(self, configuration: Configuration) -> HistoryOptions:
         """Returns where the workers record their attempts. Raises SettingsError."""

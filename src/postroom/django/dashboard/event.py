@@ -34,6 +34,7 @@ from postroom.operate.queue_names import require_queue
 from .consumers import build_progress_context
 from .enqueue import build_rerun_url
 from .event_display import build_hit_rows, format_error, format_full_payload
+from .export import build_export_url
 from .monitor import get_monitor
 from .page import job_url, may_see_payloads, may_see_recipients, page, record_action, render_page
 
@@ -81,6 +82,7 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         "max_children": MAX_CHILDREN,
         "max_output": MAX_OUTPUT_LENGTH,
         "rerun_url": build_rerun_url(request.user, story),
+        "export_url": build_export_url(request.user, story),
         "execution": story.held and story.held.execution,
         **build_progress_context(story.progress, with_payload=with_payload),
     }

@@ -43,6 +43,7 @@ from .consumers import build_progress_context
 from .enqueue import build_rerun_url
 from .event import read_story
 from .event_display import format_error, format_full_payload
+from .export import export_url
 from .monitor import get_monitor
 from .page import format_reason, may_see_payloads, page, record_action, render_page
 
@@ -145,6 +146,7 @@ def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str 
         "lookup_error": NOT_FOUND_MESSAGE,
         "error_group": "",
         "rerun_url": "",
+        "export_url": "",
     }
     try:
         details = _await_details(broker, queue, id_prefix)
@@ -164,6 +166,8 @@ def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str 
         details = _redact_details(details)
     if details.body and details.flow.state in ("done", "cancelled"):
         context["rerun_url"] = build_rerun_url(request.user, read_story(request, queue, details.flow.id))
+    if with_payload and details.flow.state not in ("done", "cancelled"):
+        context["export_url"] = export_url(queue, details.flow.id)
     context |= _build_flow_context(details)
     return render_page(request, "flow", str(details.describe_call(with_payload=with_payload)), context, queue)
 

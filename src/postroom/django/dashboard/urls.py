@@ -40,6 +40,7 @@ urlpatterns = [
     path("search/", _lazy_view("search.search_results"), name="search"),
     path("search/<slug:name>/", _lazy_view("search_actions.bulk_action"), name="action"),
     path("event/<path:queue>/", _lazy_view("event.event_detail"), name="event"),
+    path("export/<path:queue>/", _lazy_view("export.download"), name="export"),
     path("enqueue/<path:queue>/", _lazy_view("enqueue.enqueue_form"), name="enqueue"),
     path("pause/", _lazy_view("pausing.pause_all"), name="pause_all"),
     path("audit/", _lazy_view("audit.audit_log"), name="audit"),

@@ -175,6 +175,8 @@ async def call_step[T](
 
     from postroom.extend import OffloadScope  # A web process does not need it.
 
+    if not current().workers.limits_steps:
+        limit = None
     token, database = _key.set(key), current().database
     try:
         async with nullcontext() if database is None else database.around_async_step():

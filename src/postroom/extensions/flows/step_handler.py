@@ -137,7 +137,7 @@ class StepHandler(Struct):
             note_used_key(self.event)
         plan = self.route.retry_plan.with_rule(self.retries)
         is_last_attempt = is_last(error, self.rules, plan, self.event.headers)
-        if not is_last_attempt or self.attempt.is_excused(error):
+        if not is_last_attempt or self.attempt.is_excused(error) or not current().workers.stores_failures_of_steps:
             self.attempt.failed_step_retries = self.retries
             raise error
         if self.once and (result := result_despite_failure(self.using, step_key_in(self.event), self._unique())):

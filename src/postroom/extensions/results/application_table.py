@@ -64,7 +64,7 @@ class ApplicationTable(ABC):
         any other process only reads. Once the record is found, this sends no more queries."""
         runtime = current()
         if not runtime.workers.checks_database:
-            return ""
+            return runtime.workers.database_prefix
         namespace = runtime.namespace()
         cache_key = self._identify_database(), namespace
         if cache_key in _prefixes:

@@ -69,7 +69,7 @@ def rerun_obstacle(story: EventStory) -> str:
     assignment = registry.find_assignment(story.queue)
     if assignment is not None and assignment.declared_by is DeclaredBy.CELERY:
         return "it is a task of Celery. Call the task again, or use celery call"
-    attempt = _attempt_with_call(story)
+    attempt = attempt_with_call(story)
     if attempt is None:
         return f"the history has not kept all its arguments ({story.details_advice})"
     if not _is_declared(story.queue, attempt.name):
@@ -86,7 +86,7 @@ def _is_declared(queue: str, name: str) -> bool:
     return assignment.declared_by.is_job
 
 
-def _attempt_with_call(story: EventStory) -> RecordedAttempt | None:
+def attempt_with_call(story: EventStory) -> RecordedAttempt | None:
     """Returns the first attempt that has the whole call, because a flow may restart with other arguments. It skips
     earlier jobs that had the same id."""
     latest_publish = max((attempt.published for attempt in story.attempts), default=0.0)
@@ -101,7 +101,7 @@ def kept_call(story: EventStory) -> KeptCall:
     refusal = f"job {story.id} of {story.queue} cannot be run again"
     if obstacle := rerun_obstacle(story):
         raise PostroomError(f"{refusal}: {obstacle}")
-    attempt = _attempt_with_call(story)
+    attempt = attempt_with_call(story)
     assert attempt is not None
     headers = attempt.headers or {}
     route = registry.find_route_of_event(story.queue, {h.NAME: attempt.name})

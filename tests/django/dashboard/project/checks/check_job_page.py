@@ -74,3 +74,23 @@ def test_an_update_reads_no_queue_but_notices_a_pause(root, monkeypatch):
 def test_a_job_that_was_just_enqueued_is_not_called_unknown(root):
     assert "Enqueued a moment ago" in get_html(root, f"/queues/event/export/?id={new_id()}")
     assert "This job was not found" in get_html(root, "/queues/event/export/?id=7")
+
+
+def test_only_those_who_may_see_arguments_can_export_a_job(root, staff, postroom):
+    @flow(max_attempts=1)
+    def invoice(run: Run, customer: str) -> None:
+        run.step(str.upper, customer)
+        raise ValueError
+
+    flow_id = invoice.enqueue("ada")
+    postroom.drain(raises=False)
+    address = f"/queues/export/invoice/?id={flow_id}"
+    for path in (f"/queues/event/invoice/?id={flow_id}", f"/queues/queue/invoice/flow/?id={flow_id}"):
+        assert address in get_html(root, path)
+        assert address not in get_html(staff, path)
+    assert staff.get(address).status_code == 403
+    response = root.get(address)
+    assert response["Content-Disposition"] == f'attachment; filename="invoice-{flow_id}.json"'
+    assert "ada" in response.json()["payload"]
+    assert '"ADA"' in [row["body"] for row in response.json()["flows"][0]["checkpoints"]]
+    assert root.get("/queues/export/invoice/?id=unknown").status_code == 404
