@@ -67,6 +67,7 @@ nav:
       - Schedules: how-to/schedules.md
       - Test your jobs: how-to/testing.md
       - Change a job: how-to/change-a-job.md
+      - Debug and profile a job: how-to/debugging.md
       - Rate limits: how-to/limits.md
       - Fairness and priorities: how-to/fairness.md
       - Run jobs in order: how-to/order.md

@@ -31,7 +31,7 @@ def work(name):
 def alert(*_):
     print("ran on_buried")
 
-@job
+@job(formerly="invoice", keep_details=True)
 def receipt(order: int) -> None:
     work("receipt")
 
@@ -85,12 +85,15 @@ TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OP
 """,
     "shop/__init__.py": "",
     "shop/tasks.py": """
+import subprocess, sys
 from django.tasks import task
 from .jobs import work
 
 @task
-def report() -> None:
+async def report() -> None:
     work("report")
+    command = [sys.executable, "manage.py", "shell", "-c", "from shop.jobs import *; transaction.atomic(book)()"]
+    subprocess.run(command, check=False)
 """,
     "shop/jobs.py": """
 import os
@@ -249,6 +252,14 @@ def test_a_step_of_an_async_flow_has_no_time_limit(shop: Shop) -> None:
 
 
 @pytest.mark.slow
+def test_a_finished_job_is_exported_from_the_history_and_runs_under_its_new_name(shop: Shop) -> None:
+    job_id = shop.python("-c", "from jobs import *; print(receipt.enqueue(1))").strip()
+    shop.postroom("worker", "receipt", "--until-empty")
+    (shop.folder / "job.json").write_text(shop.export(job_id).replace('"receipt"', '"invoice"'))
+    assert steps_in(shop.postroom("replay", "job.json")) == ["receipt"]
+
+
+@pytest.mark.slow
 def test_a_wrong_file_is_refused(shop: Shop) -> None:
     assert "none.json cannot be read" in shop.postroom("replay", "none.json", status=1)
     assert "jobs.py is no exported job" in shop.postroom("replay", "jobs.py", status=1)
@@ -274,6 +285,7 @@ def test_a_replay_leaves_the_original_and_the_outbox_in_djangos_database_alone(p
     shop.python("manage.py", "migrate")
     code = "from shop.jobs import *; from shop.tasks import *; print(checkout.enqueue(5), report.enqueue().id)"
     flow_id, task_id = shop.python("manage.py", "shell", "-v0", "-c", code).split()
+    assert json.loads(shop.export(flow_id))["payload"] == "5"
     shop.postroom("worker", "--until-empty", broken="book report")
     with closing(sqlite3.connect(shop.folder / "shop.db")) as connection, connection:
         values = "receipt", 1.0, b'{"id":"waiting"}', b'{"order":3}'
@@ -288,5 +300,7 @@ def test_a_replay_leaves_the_original_and_the_outbox_in_djangos_database_alone(p
     assert shop.export(flow_id) == exported
 
     shop.export(task_id)
-    assert steps_in(shop.postroom("replay", "job.json")) == ["report"]
+    output = shop.postroom("replay", "job.json")
+    assert steps_in(output) == ["report"]
+    assert "cannot enqueue" in output
     assert list(map(shop.rows, tables)) == rows

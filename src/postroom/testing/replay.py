@@ -25,6 +25,7 @@ from postroom.core.executor.protocol import Failed
 from postroom.core.executor.runner import QueueRunner
 from postroom.core.outbox.rows import OutboxRow, Transaction
 from postroom.core.queues import registry
+from postroom.core.queues.former_names import find_successor
 from postroom.core.queues.roles import role_of
 from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.runtime import Runtime, current, swap
@@ -92,17 +93,14 @@ class Replay:
         self._broker.pending.fail(request_id, NoReply(f"the queue {queue!r} does not reply to a replayed job"))
 
     def _restore(self, exported: ExportedJob) -> None:
-        if registry.find_assignment(exported.queue) is None:
-            hint = did_you_mean(exported.queue, registry.assignments())
-            raise PostroomError(f"this application has no job or flow for the queue {exported.queue!r}{hint}")
-        message = exported.message()
+        queue, message = _find_address(exported)
         message.headers = h.without_request(h.for_requeue(message.headers))
         for flow in exported.flows:
             self._restore_flow(flow, message if flow is exported.flows[0] else None)
         if h.STEP in message.headers:  # A step runs only if its flow has a checkpoint that awaits it.
             key = step_key_in(message)
             require_results(self._broker, key.queue).add(key.flow, key.step, 0, StepState.STARTED, key.seed, b"0")
-        self._broker.put(exported.queue, [message], 0.0)
+        self._broker.put(queue, [message], 0.0)
 
     def _restore_flow(self, flow: ExportedFlow, start: Message | None) -> None:
         """Stores a flow as a dead one, which resumes when ``start`` arrives, or else when its parent publishes it."""
@@ -120,6 +118,21 @@ class Replay:
             return None
         row = require_results(self._broker, exported.queue).one(exported.id)
         return stored_in(row).record.suspension if row is not None and row.state in SUSPENDED else None
+
+
+def _find_address(exported: ExportedJob) -> tuple[str, Message]:
+    """Returns the queue and the message with which this application runs the job, which it may have renamed."""
+    message = exported.message()
+    successor = find_successor(exported.queue, message.headers)
+    if successor is not None:
+        message.headers.pop(h.NAME, None)
+        if successor.route.job:
+            message.headers[h.NAME] = successor.route.job
+        return successor.route.name, message
+    if registry.find_assignment(exported.queue) is None:
+        hint = did_you_mean(exported.queue, registry.assignments())
+        raise PostroomError(f"this application has no job or flow for the queue {exported.queue!r}{hint}")
+    return exported.queue, message
 
 
 def _as_dead(row: ResultRow, start: Message | None) -> ResultRow:

@@ -41,7 +41,7 @@ it has interrupted holds the lock of one of these modules."""
 CHILD_OF_A_TEST: Final = (
     "a child process of a test cannot enqueue, because the test's queues exist only in the memory of the test's own "
     "process: run this code in that process, or name a broker for the child in POSTROOM_BROKER and start it as a "
-    "subprocess"
+    "subprocess. The same applies to a replayed job"
 )
 
 
