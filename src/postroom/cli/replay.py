@@ -97,4 +97,4 @@ def _debug(error: BaseException) -> None:
     while isinstance(error, Signal | StepFailed) and error.__cause__ is not None:
         error = error.__cause__
     sys.stdout.flush()
-    pdb.post_mortem(error)
+    pdb.post_mortem(error)  # type: ignore[arg-type]  # With an exception, its causes can be inspected too.

@@ -130,7 +130,7 @@ def _find_address(exported: ExportedJob) -> tuple[str, Message]:
             message.headers[h.NAME] = successor.route.job
         return successor.route.name, message
     if registry.find_assignment(exported.queue) is None:
-        hint = did_you_mean(exported.queue, registry.assignments())
+        hint = did_you_mean(exported.queue, list(registry.assignments()))
         raise PostroomError(f"this application has no job or flow for the queue {exported.queue!r}{hint}")
     return exported.queue, message
 
