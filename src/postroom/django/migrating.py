@@ -4,9 +4,12 @@ from typing import Any, Final
 
 from django.db import connections
 
-from postroom.base.databases.origin import record_origin
-from postroom.base.databases.tables import RESULTS
+from postroom.base.databases.origin import application_store
+from postroom.base.system.suites import in_test_environment
 from postroom.base.text.shell import shell_command
+
+lazy from .outbox import VENDORS
+lazy from .results import execute
 
 DEPENDENCY: Final = '("postroom", "0003_results")'
 """The migration after which all tables exist."""
@@ -21,9 +24,9 @@ def note_start(using: str, **kwargs: Any) -> None:
 def note_end(using: str, **kwargs: Any) -> None:
     _aliases.discard(using)
     database = connections[using]
-    if database.vendor == "postgresql" and RESULTS in database.introspection.table_names():
-        with database.cursor() as cursor:
-            cursor.execute(record_origin(RESULTS))
+    if database.vendor in VENDORS and not in_test_environment():
+        store = application_store(database.vendor)
+        store.claim(lambda sql: execute(database, sql, (), changes=not sql.startswith("SELECT")), environment=None)
 
 
 def advise_on_missing_table(alias: str) -> str:
