@@ -40,6 +40,7 @@ from .binding import Binding
 from .connection_owners import watch_connections
 from .connection_pools import connection_pools
 from .inbox import SQLAlchemyInbox
+from .missed_transactions import MissedTransactions
 from .outbox import EngineOutbox
 from .results import SQLAlchemyResults
 from .sessions import SessionScope, SessionUse
@@ -81,7 +82,10 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
     if not any(isinstance(extension, _Sessions) for extension in runtime.extensions.installed):
         runtime.extensions.install(_Sessions(), outermost=True)  # the application's middleware may use sessions too
         runtime.extensions.install(_Returns())
-    runtime.configuration.use_database(SQLAlchemyDatabase(binding))
+    database = SQLAlchemyDatabase(binding)
+    if runtime.lazy_imports.is_late:
+        database.missed_transactions.find()
+    runtime.configuration.use_database(database)
     if "alembic" in sys.modules:  # its versions before 1.18 load no plugins
         ignore_tables()
 
@@ -149,6 +153,7 @@ class SQLAlchemyDatabase:
 
     def __init__(self, binding: Binding) -> None:
         self.binding = binding
+        self.missed_transactions = MissedTransactions()
         self._outbox = EngineOutbox(binding)
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
@@ -177,6 +182,7 @@ class SQLAlchemyDatabase:
             await asyncio.to_thread(sessions.for_thread(publish, uses))
 
     def _publish(self, uses: list[SessionUse], operation: QueueOperation) -> None:
+        self.missed_transactions.refuse_while_open()
         uses = [use for use in uses if use.is_open]
         if not uses:
             sessions.refuse_if_late(operation.describe())
@@ -185,6 +191,7 @@ class SQLAlchemyDatabase:
             self._hold(uses, operation)
 
     def cancel(self, queue: str, event_id: str, running: bool) -> CancelOutcome:
+        self.missed_transactions.refuse_while_open()
         operation = QueueOperation.cancellation(queue, event_id, running=running)
         uses = sessions.candidates(self.binding)
         if not uses:

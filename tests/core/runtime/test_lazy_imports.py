@@ -214,3 +214,30 @@ def test_celery_finds_its_tasks(shop: Shop) -> None:
     shop.run("-c", "from shop.mails import send; send.delay()")
     shop.run("-m", "postroom", "worker", "--until-empty")
     assert (shop.folder / "sent").exists()
+
+
+def test_an_enqueue_is_refused_in_a_transaction_that_began_before_a_deferred_bind(shop: Shop) -> None:
+    database = (
+        "from sqlalchemy import create_engine, orm\nSession = orm.sessionmaker(create_engine('sqlite:///a.db'))"
+    )
+    wiring = "from postroom.sqlalchemy import bind\nfrom shop.db import Session\nbind(Session)"
+    shop.write(
+        {"shop/__init__.py": CONFIGURE, "shop/db.py": database, "shop/wiring.py": wiring, "shop/jobs.py": NOTE}
+    )
+    script = """
+from sqlalchemy import text
+lazy import shop.wiring
+from shop.db import Session
+from shop.jobs import note
+for _ in range(2):
+    with Session() as session:
+        session.execute(text("SELECT 1"))
+        try:
+            note.enqueue()
+        except Exception as error:
+            print(error)
+        session.rollback()
+"""
+    shop.write({"web.py": script})
+    assert shop.run("web.py").count("import it without lazy") == 1
+    assert "ran note" not in shop.run(*WORKER)

@@ -22,6 +22,8 @@ class LazyImports:
     is certain which broker the process should use."""
 
     def __init__(self, handler_packages: Callable[[], Collection[str]], knows_broker: Callable[[], bool]) -> None:
+        self.is_late = False
+        """Whether a module is being imported only now, because this process uses Postroom."""
         self._handler_packages = handler_packages
         self._knows_broker = knows_broker
         self._named_packages: set[str] = set()
@@ -45,7 +47,11 @@ class LazyImports:
         A web server may lack what only workers need. So a module that fails is skipped with a warning, unless its
         call of ``configure`` could be the only one to name the broker."""
         if self._resolved_at != (len(sys.modules), len(sys.lazy_modules)):
-            self._resolve(self._skipped_names, self._import_or_skip)
+            was_late, self.is_late = self.is_late, True
+            try:
+                self._resolve(self._skipped_names, self._import_or_skip)
+            finally:
+                self.is_late = was_late
 
     def _resolve(self, skipped_names: set[str], import_name: Callable[[str], None]) -> None:
         if any(map(_is_being_imported, self._awaited_modules)):
