@@ -171,7 +171,8 @@ def test_all_options_of_the_underlying_functions_are_known():
     )
     of_batches = {"batch_size", "batch_seconds"}
     assert (
-        set(JobOptions.__annotations__) - {"queue"} == (options(Queue.__init__) | options(assign_queue)) - of_batches
+        set(JobOptions.__annotations__) - {"queue", "formerly"}
+        == (options(Queue.__init__) | options(assign_queue)) - of_batches
     )
 
 
