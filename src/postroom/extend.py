@@ -6,13 +6,15 @@ broker or running event, or to make it a method of a type that is here already.
 To attach to the core
     Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
     ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` with its ``PoolRequest``, or a
-    ``PlannedSchedule``. A ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired.
+    ``PlannedSchedule`` with its ``ScheduledCall``. A ``Builtin`` says when it is loaded, and a ``Chore`` deletes what
+    has expired.
     An erasure has a ``Stage``, and names its jobs by ``job_key``, whose queue may be ``DJANGO_TASKS``.
     ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
     ``load_context`` may raise ``ContextGone``, and ``await_in_event_context`` applies what it has loaded to a task.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``settings_without_broker`` is for code that must work without one, and ``setting`` reads just one.
+    ``start_runtime`` replaces the runtime, and leaves the previous one connected.
     ``UnconfirmedRetry`` ends an attempt that may have had its effect, and ``count_unconfirmed`` counts those.
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
     history, and whose ``LastWrite`` is stored after it. ``await_on_loop`` lets a synchronous handler await something.
@@ -29,6 +31,7 @@ To declare a queue
     declaration behind a project's own decorator. ``LimitOptions`` are the arguments of ``set_limits``.
     ``register_stub`` says that another service serves a queue, which then ``is_remote``. ``refuse_stub`` checks
     beforehand that it has no handler here.
+    An assignment's ``preflight`` may raise ``MissingFunction``.
     A ``DeclaredPayload`` reads a queue's type from annotations as soon as it can.
     ``DeclaredBy`` says what has declared a handler, and ``OptionPlace`` where its options are written.
 To find a declaration
@@ -131,6 +134,7 @@ lazy from postroom.core.publish.uncommitted import uncommitted
 lazy from postroom.core.queues.assign import (
     Assignment,
     HandlerDecorator,
+    MissingFunction,
     accepts_ticks,
     assign_queue,
     make_assignment,
@@ -195,6 +199,7 @@ lazy from postroom.core.runtime.extension import (
     PlannedSchedule,
     PoolRequest,
     QueuePolicy,
+    ScheduledCall,
 )
 lazy from postroom.core.runtime.extensions import Builtin
 lazy from postroom.core.runtime.found_jobs import DJANGO_TASKS, job_key
@@ -208,6 +213,7 @@ lazy from postroom.core.runtime.runtime import (
     settings,
     settings_without_broker,
 )
+lazy from postroom.core.runtime.runtime import start as start_runtime
 lazy from postroom.core.runtime.statements import StatementScope, StatementWatch
 lazy from postroom.core.runtime.tenant import (
     current_tenant,

@@ -19,6 +19,7 @@ from benchmarks.speed.features import (
     calls,
     commands,
     delays,
+    deploys,
     flows,
     history,
     operations,
@@ -49,6 +50,7 @@ ROWS: dict[str, Row] = {
     **delays.ROWS,
     **history.ROWS,
     **operations.ROWS,
+    **deploys.ROWS,
 }
 
 Report = tuple[dict[str, Any], list[Bound], list[Bound]]

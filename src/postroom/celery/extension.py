@@ -14,7 +14,7 @@ from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
-from postroom.extend import Ending, Extension, Interest, PoolRequest, QueuePolicy, current
+from postroom.extend import Ending, Extension, Interest, MissingFunction, PoolRequest, QueuePolicy, current
 
 from . import backend_extension, beat, endings
 from .doctor import Doctor
@@ -89,7 +89,11 @@ class CeleryExtension(Extension):
         }
         if (keep_details := conf.get("postroom_keep_details")) is not None:
             options["keep_details"] = keep_details
-        assign_tasks(queue, run_task, options, companions=beat.queues())
+        assign_tasks(queue, run_task, options, companions=beat.queues(), preflight=self._find_task)
+
+    def _find_task(self, message: TaskMessage, event: object) -> None:
+        if message.task not in self.app.tasks:
+            raise MissingFunction(message.task)
 
     def policy(self, queue: str) -> QueuePolicy | None:
         if queue.startswith(CELERY_PREFIX):

@@ -8,6 +8,7 @@ from typing import Any, Final
 from celery import Celery
 from celery.app.routes import MapRoute
 from kombu.common import Broadcast
+from msgspec import structs
 
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.message import MAX_BODY_BYTES
@@ -54,7 +55,11 @@ def declared(name: str) -> Queue[TaskMessage]:
 
 
 def assign_tasks(
-    name: str, handler: Callable[[TaskMessage], None], options: Mapping[str, Any], companions: tuple[str, ...]
+    name: str,
+    handler: Callable[[TaskMessage], None],
+    options: Mapping[str, Any],
+    companions: tuple[str, ...],
+    preflight: Callable[[TaskMessage, object], None] | None,
 ) -> None:
     """Gives a queue the handler of Celery's tasks, with the options that Celery's settings stand for."""
     queue = declared(name)
@@ -62,11 +67,10 @@ def assign_tasks(
         # Each task has its own time limits.
         specification = Specification.parse(Api.CELERY, f"queue {name!r}", options).replace(timeout=None)
         queue.set_history(specification)
-        register(
-            make_assignment(
-                resolve_queue(queue, handler), handler, specification, DeclaredBy.CELERY, companions=companions
-            )
+        assignment = make_assignment(
+            resolve_queue(queue, handler), handler, specification, DeclaredBy.CELERY, companions=companions
         )
+        register(structs.replace(assignment, preflight=preflight))
     except DeclarationError as error:
         refuse_declaration(error)
 

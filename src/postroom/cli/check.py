@@ -1,4 +1,4 @@
-"""Lists all problems, or checks workers, queues, the outbox or live servers, as a Nagios plugin.
+"""Lists all problems, or checks workers, queues, the outbox, live servers or a deploy, as a Nagios plugin.
 
 The exit status is 0 for OK, 1 for WARNING, 2 for CRITICAL, and 3 for UNKNOWN or wrong usage. The first line has the
 performance data. A message names the queue, the problem, the state in brackets, and the command to run next. Each
@@ -17,6 +17,10 @@ half of its timeout, few attempts fail, no executor leaks memory, and deploys cu
 ``outbox`` is OK if no job has waited there for long, and a relay runs.
 
 ``live`` is OK if the live servers respond and are receiving from the broker.
+
+``deploy`` tries this code on the stored work. Run it from the new release, before you restart the workers. It is
+CRITICAL for waiting calls and stored schedules whose job is gone or whose arguments no longer fit, and for unfinished
+flows that no longer match their checkpoints. Dead letters only warn. It runs no job or step, and writes nothing.
 """
 
 import argparse
@@ -53,6 +57,7 @@ from .app_and_broker import broker_for, settings_for
 from .errors import UsageError
 from .input import add_seconds, address
 from .verbs import typed
+lazy from .check_deploy import check_deploy
 
 MAX_AGE = 600.0  # seconds after which the result in a file of --cron is outdated
 MAX_NAMED_QUEUES = 3
@@ -63,7 +68,7 @@ def add_arguments(parser: Any) -> None:
         "what",
         nargs="?",
         default="problems",
-        choices=("problems", "consumers", "queues", "worker", "outbox", "live"),
+        choices=("problems", "consumers", "queues", "worker", "outbox", "live", "deploy"),
         help="what to check; by default problems",
     )
     parser.add_argument(
@@ -73,6 +78,7 @@ def add_arguments(parser: Any) -> None:
         help="only these queues; most general problems are then left out. For live: [HOST:]PORT of each live "
         "server; by default the one on this machine",
     )
+    parser.add_argument("--json", action="store_true", help="only for deploy: print the result as one JSON object")
     parser.add_argument(
         "--burst",
         metavar="W,C",
@@ -123,6 +129,10 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
+    if args.what == "deploy":
+        return check_deploy(args)
+    if args.json:
+        raise UsageError("--json is only for postroom check deploy")
     if args.cron_read is not None:
         if args.cron is not None:
             raise UsageError("give --cron to write a file, or --cron-read to read one")

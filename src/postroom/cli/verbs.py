@@ -41,7 +41,7 @@ GROUPS = {
     },
     "Set up and monitor": {
         "doctor": "find what is wrong with your set-up, and say how to fix it",
-        "check": "check workers, queues or the outbox, as a Nagios plugin",
+        "check": "check workers, queues or a deploy, as a Nagios plugin",
         "metrics": "print or serve all metrics for Prometheus",
         "declare": "create the queues in the broker",
         "sql": "print the SQL that creates the tables, if the application's role may not create them",

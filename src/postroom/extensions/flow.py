@@ -18,8 +18,10 @@ from postroom.base.system.annotations import (
     unreadable_annotations,
 )
 from postroom.base.text.advice import DeclaredBy, OptionPlace
+from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
+from postroom.base.wire.message import Message
 from postroom.base.wire.values import may_contain_sets, with_sorted_sets
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.extend import (
@@ -283,7 +285,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         job = JobDefinition(
             declared_function, arguments, assignment.route, has_own_queue=True, is_periodic=is_periodic, is_flow=True
         )
-        assignment = structs.replace(assignment, calls=job)
+        assignment = structs.replace(assignment, calls=job, preflight=partial(_check_start, job))
         if not is_former:
             claim_former_addresses(assignment)
         register(assignment)
@@ -298,6 +300,9 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             is_async=is_async,
             arguments=arguments,
         )
+        call = declared_function.call_async if is_async else declared_function.call_directly
+        handler.definition = definition  # ``flows.rehearsal`` reads these two.
+        handler.replay = partial(replay, call)
         _declare_steps(for_executor, definition)
         _declare_signals(specification, name)
         return job
@@ -356,6 +361,11 @@ def _former_names(queue: Queue[Any], specification: Specification) -> list[str]:
             f'name, which would be counted separately. Keep that name with @flow("{names[0]}")'
         )
     return names
+
+
+def _check_start(job: JobDefinition, payload: object, event: Message) -> None:
+    if h.RUNNER not in event.headers:
+        job.refuse_unclear_call(event)
 
 
 def _takes_no_run(name: str) -> DeclarationError:
@@ -457,7 +467,7 @@ def _declare_steps(specification: Specification, definition: Definition) -> None
         role=QueueRole.STEPS,
         option_place=OptionPlace.STEPS,
     )
-    register(assignment)
+    register(structs.replace(assignment, preflight=step_handler.preflight))
 
 
 def _queue_of_signals(name: str) -> Queue[Any]:

@@ -14,6 +14,7 @@ from postroom.base.wire.event import Event, event_of, listening_to_done
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
 
+from .decoding import decode
 from .failure import asks_for_hold
 from .memory_release import drop_tracebacks
 from .protocol import Item
@@ -118,7 +119,7 @@ def _consume_parts(report: OutcomeReport, items: list[Item], slot: Slot) -> None
 def _call_again(runner: QueueRunner, attempt: Attempt) -> Any:
     """Calls the handler for a part of a failed batch. It decodes the payloads again, because the handler may have
     changed them."""
-    attempt.payload = [runner.decode(message) for message in attempt.messages]
+    attempt.payload = [decode(runner.assignment, message, runner.around_context) for message in attempt.messages]
     return runner.call(attempt)
 
 

@@ -15,16 +15,14 @@ from typing import Any, NoReturn
 from postroom.base.masking import job_secrets
 from postroom.base.policy.retry_rule import RetryRule, deciding_error
 from postroom.base.policy.timeouts import is_caused_by_timeout
-from postroom.base.policy.verdict import FailureKind, is_acknowledged, newer_code_reason
+from postroom.base.policy.verdict import FailureKind, is_acknowledged
 from postroom.base.signals import Republished, Retry
 from postroom.base.system import time_of_day
 from postroom.base.system.interruption import raise_if_missed
 from postroom.base.system.threads import off_the_loop
 from postroom.base.text.printable import safe_record
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import BadBody
 from postroom.base.wire.event import event_of
-from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import encode_result
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.class_attributes import name_instance, warn_about_ignored
@@ -40,7 +38,8 @@ from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import broker, current, settings
 from postroom.errors import PostroomError, StepFailed, Unsupported
 
-from .failure import Expired, Undecodable, failure
+from .decoding import decode
+from .failure import Expired, failure
 from .protocol import Failed, Item
 from .slot import Slot
 
@@ -87,7 +86,7 @@ class QueueRunner:
         self.stopping = Event()
         """Set when the process waits for the running events so that it can exit."""
         self.is_stopping = self.stopping.is_set
-        self._assignment = assignment
+        self.assignment = assignment
         self.detail_rules = detail_rules_of(assignment)
         self._instance: Any = None
         consume: Callable[[Any], Any] = assignment.target
@@ -136,7 +135,7 @@ class QueueRunner:
         self.has_database = current().database is not None
         self._admitting = self._select(Extension.admit)
         self.context_loaders = self._select(Extension.load_context)
-        self._around_context = [extension.around_context for extension in self._select(Extension.around_context)]
+        self.around_context = [extension.around_context for extension in self._select(Extension.around_context)]
         self.handler = handler
         # The version is set last, because another thread that sees it relies on all of the above.
         self._version = version
@@ -215,13 +214,13 @@ class QueueRunner:
         return failed
 
     def retry_rules(self, item: Item) -> Mapping[type[Exception], RetryRule]:
-        return self._assignment.for_event(item.headers).retry_rules
+        return self.assignment.for_event(item.headers).retry_rules
 
     def _close_output(self, attempt: Attempt, item: Item, failed: Failed) -> None:
         attempt.has_failed = True
         if attempt.output is None:
             return
-        plan = self._assignment.for_event(item.headers).route.retry_plan.with_rule(failed.rule)
+        plan = self.assignment.for_event(item.headers).route.retry_plan.with_rule(failed.rule)
         is_exhausted = failed.kind is FailureKind.FAILED and plan.is_last_attempt(item.headers)
         is_last = is_exhausted or failed.kind is FailureKind.BURY or is_acknowledged(item, failed, time_of_day.now())
         is_cancelled = failed.kind is FailureKind.CANCELLED
@@ -262,7 +261,7 @@ class QueueRunner:
                 admitting = self._select(Extension.admit, headers)
         for extension in admitting:
             extension.admit(self.name, item)
-        return self.decode(item)
+        return decode(self.assignment, item, self.around_context)
 
     async def open_async(self, item: Item) -> Any:
         """Does what ``open`` does, without blocking the event loop, for an event for which it ``may_block``."""
@@ -274,14 +273,14 @@ class QueueRunner:
         self._check(item)
         for extension in self._select(Extension.admit, item.headers):
             await extension.admit_async(self.name, item)
-        return self.decode(item)
+        return decode(self.assignment, item, self.around_context)
 
     def _select(self, hook: Callable[..., Any], headers: Container[str | None] = ()) -> list[Extension]:
         return self._extensions.select(hook, self._wanted, headers)
 
     def _check(self, item: Item) -> None:
         headers = item.headers
-        if self._assignment.jobs and self._assignment.job_named(h.name_of(headers)) is None:
+        if self.assignment.jobs and self.assignment.job_named(h.name_of(headers)) is None:
             self._forward_if_moved(item)
         deadline = h.moment(headers, h.DEADLINE)
         if h.LIFETIME in headers and (lifetime := h.moment(headers, h.LIFETIME)):
@@ -315,29 +314,6 @@ class QueueRunner:
 
     def _has_begun(self, item: Item) -> bool:
         return any(extension.has_begun(self.name, item) for extension in self._select(Extension.has_begun))
-
-    def decode(self, item: Message) -> Any:
-        """Returns the payload, upgraded if it has an older version. Raises Undecodable and NeedsNewerCode."""
-        headers = item.headers
-        assignment = self._assignment_of_job(headers) if self._assignment.jobs else self._assignment
-        if h.VERSION in headers and h.number(headers, h.VERSION, 1) > assignment.route.version:
-            raise Undecodable(newer_code_reason(headers, assignment.route.version), FailureKind.NEWER)
-        try:
-            if not self._around_context:
-                return assignment.decode(item)
-            with entered(self._around_context):
-                return assignment.decode(item)
-        except BadBody as error:
-            raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
-
-    def _assignment_of_job(self, headers: Headers) -> Assignment:
-        name = h.name_of(headers)
-        if not name:
-            raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
-        assignment = self._assignment.job_named(name)
-        if assignment is None:
-            raise Undecodable(newer_code_reason(headers, None), FailureKind.NEWER)
-        return assignment
 
     def stop(self) -> None:
         if self._instance is not None:

@@ -64,11 +64,18 @@ class CallDefinition(Protocol):
         """Returns an event's payload. Raises BadBody and NeedsNewerCode."""
 
 
+class MissingFunction(Exception):
+    """A payload names a function or a task that this code lacks. The message is that name."""
+
+
 class Assignment(Struct, frozen=True):
     """A handler and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
     queues that a consumer of this one serves too. If jobs share the queue, ``jobs`` has their own assignments.
     ``options`` then covers them all, and ``target`` calls the one that the event names. ``calls`` is set for a job or
-    a flow. ``specification`` has the options of both queue and handler, and ``options`` is made from it."""
+    a flow. ``specification`` has the options of both queue and handler, and ``options`` is made from it.
+
+    ``preflight`` repeats for ``postroom check deploy`` what the handler itself checks about a payload and its event
+    before it calls the application. It may raise anything, such as ``MissingFunction``."""
 
     route: Route[Any]
     target: Any
@@ -85,6 +92,7 @@ class Assignment(Struct, frozen=True):
     role: QueueRole = QueueRole.JOB
     declared_by: DeclaredBy = DeclaredBy.ASSIGN_QUEUE
     option_place: OptionPlace | None = None
+    preflight: Callable[[Any, Message], object] | None = None
 
     @property
     def queue(self) -> Queue[Any]:

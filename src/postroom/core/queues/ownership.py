@@ -59,6 +59,14 @@ def find_foreign_queues(broker: Broker, queues: Collection[str], project: Collec
     return _select_foreign(_read_owners(broker), queues, project)
 
 
+def split_claimed_queues(broker: Broker, project: Collection[str]) -> tuple[set[str], set[str]]:
+    """Returns the queues that this project's workers have ever served, and those of other projects. Raises
+    BrokerError."""
+    owners = _read_owners(broker)
+    foreign_queues = set(_select_foreign(owners, owners, project)) if project else set()
+    return owners.keys() - foreign_queues, foreign_queues
+
+
 def describe_foreign_queues(owners: Owners) -> str:
     """Returns sentences that say who owns these queues, and what to do."""
     packages = sorted(frozenset[str]().union(*owners.values()))

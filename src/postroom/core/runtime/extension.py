@@ -87,6 +87,16 @@ class PlannedSchedule(Struct):
     origin: str = ""
 
 
+class ScheduledCall(Struct, frozen=True):
+    """The call that the stored schedule ``name`` enqueues. ``job`` is the name that it has stored. ``message``
+    returns the call's event, and raises what the schedule would fail with."""
+
+    name: str
+    job: str
+    is_paused: bool
+    message: Callable[[], Message]
+
+
 class PoolRequest(Struct, frozen=True, kw_only=True):
     """The pool that an extension asks the planner for. The largest request of the pool's queues holds."""
 
@@ -326,6 +336,10 @@ class Extension:
 
     def schedules(self) -> Sequence[PlannedSchedule]:
         """Returns the schedules that this extension stores. Raises PostroomError."""
+        return ()
+
+    def scheduled_calls(self) -> Iterable[ScheduledCall]:
+        """Yields the call of each of ``schedules``, and writes nothing. Raises PostroomError."""
         return ()
 
     def search_schedules(self, text: str, limit: int) -> tuple[Sequence[PlannedSchedule], int]:

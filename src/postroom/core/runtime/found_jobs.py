@@ -10,7 +10,7 @@ from postroom.base.wire.reserved_names import CELERY_PREFIX, CELERY_RESULTS
 
 DJANGO_TASKS: Final = "tasks."
 """Stands for all queues of Django's tasks."""
-_DJANGO_PREFIXES: Final = (DJANGO_TASKS, "task.")
+DJANGO_PREFIXES: Final = (DJANGO_TASKS, "task.")
 
 JobKey = tuple[str, str]
 
@@ -20,14 +20,14 @@ def job_key(queue: str, event_id: str) -> JobKey:
     tasks have the same name here."""
     if queue.startswith(CELERY_PREFIX):
         return CELERY_RESULTS, event_id
-    if queue.startswith(_DJANGO_PREFIXES) and time_in_id(event_id) is not None:
+    if queue.startswith(DJANGO_PREFIXES) and time_in_id(event_id) is not None:
         return DJANGO_TASKS, event_id
     return queue, event_id
 
 
 def has_tasks(queue: str) -> bool:
     """Returns whether the queue has a name like those of Celery's and Django's tasks."""
-    return queue.startswith((CELERY_PREFIX, *_DJANGO_PREFIXES))
+    return queue.startswith((CELERY_PREFIX, *DJANGO_PREFIXES))
 
 
 class FoundJobs:

@@ -10,7 +10,7 @@ from django.db import DatabaseError
 from postroom.base.finding import Finding
 from postroom.django.routing import on_primary
 from postroom.errors import DeclarationError, PostroomError
-from postroom.extend import Broker, Extension, PlannedSchedule, QueuePolicy
+from postroom.extend import Broker, Extension, PlannedSchedule, QueuePolicy, ScheduledCall
 from postroom.extensions.schedules.publishing import queue_and_event
 
 from .models import Schedule
@@ -25,6 +25,15 @@ class StoredSchedules(Extension):
     def schedules(self) -> list[PlannedSchedule]:
         try:
             return [_planned(schedule) for schedule in Schedule._default_manager.all()]
+        except DatabaseError as error:
+            raise PostroomError(f"the schedules of the database cannot be read: {error}") from error
+
+    def scheduled_calls(self) -> Iterator[ScheduledCall]:
+        try:
+            for schedule in Schedule._default_manager.iterator():
+                yield ScheduledCall(
+                    schedule.name, schedule.target(), is_paused=not schedule.enabled, message=schedule.message
+                )
         except DatabaseError as error:
             raise PostroomError(f"the schedules of the database cannot be read: {error}") from error
 

@@ -10,7 +10,7 @@ from django.db import models, router, transaction
 from postroom.base.schedules.schedule_doubts import Doubt, find_doubt
 from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, check_timezone, cron, parse_schedule
 from postroom.base.system import time_of_day
-from postroom.base.wire.message import Content
+from postroom.base.wire.message import Content, Message
 from postroom.base.wire.tick_ids import tick_id
 from postroom.django.schemas import selected_schema
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue, WrongPayload
@@ -181,9 +181,12 @@ class Schedule(models.Model):
             return None
         return namer(route.codec.decode(self.content().body))
 
+    def message(self) -> Message:
+        """Returns a new event of this schedule. Raises UnknownQueue or WrongPayload."""
+        return message_of(find_route(self.target()), self.content(), PublishOptions(name=self.event_name()))
+
     def publish(self) -> str:
         """Publishes an extra event now, and returns its id. Raises the exceptions of ``queue_json_publish``."""
-        route = find_route(self.target())
-        message = message_of(route, self.content(), PublishOptions(name=self.event_name()))
-        send(route, [message], PublishOptions())
+        message = self.message()
+        send(find_route(self.target()), [message], PublishOptions())
         return message.id

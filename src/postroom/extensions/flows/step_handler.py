@@ -13,13 +13,14 @@ from msgspec import Struct
 
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.policy.retry_rule import RetryRule
+from postroom.base.signals import NeedsNewerCode
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.step_key import reported_name, step_key_in
 from postroom.base.wire.steps import StepFailure, StepReport
 from postroom.base.wire.values import ANY, UncheckedType
 from postroom.errors import BrokerError, DeclarationError
-from postroom.extend import Attempt, Route, broker, current, current_attempt
+from postroom.extend import Attempt, MissingFunction, Route, broker, current, current_attempt
 from postroom.extensions.calls.arguments import Arguments
 from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.states import StepState
@@ -153,9 +154,7 @@ def for_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> St
     def prepare() -> Prepared:
         if call.timeout:
             attempt.restart_time_limit(call.timeout)
-        function = function_at(present_location(call.function))
-        bound = typed(function, call.args, call.kwargs, call.shape)
-        return function, partial(function, *bound.args, **bound.kwargs)
+        return _prepared(call)
 
     return StepHandler(
         attempt,
@@ -167,6 +166,21 @@ def for_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> St
         using=definition.using,
         retries=call.retries,
     )
+
+
+def _prepared(call: ParallelCall) -> Prepared:
+    function = function_at(present_location(call.function))
+    bound = typed(function, call.args, call.kwargs, call.shape)
+    return function, partial(function, *bound.args, **bound.kwargs)
+
+
+def preflight(payload: object, event: Message) -> None:
+    """Finds the function of a parallel step, and converts its arguments, as ``Assignment.preflight`` asks."""
+    if isinstance(payload, ParallelCall):
+        try:
+            _prepared(payload)
+        except NeedsNewerCode as error:
+            raise MissingFunction(payload.function) from error
 
 
 def for_job(

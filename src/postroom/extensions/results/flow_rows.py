@@ -1,7 +1,7 @@
 """The rows of flows: their states, their checkpoints and their notifications."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Final
 
@@ -32,6 +32,8 @@ from .results import (
     split_ids,
 )
 from .states import NOT_ENDED, FlowState, StepState
+
+IDS_PER_PAGE: Final = 5000
 
 _NOT_ENDED: Final = tuple(map(int, NOT_ENDED))
 ADD_IF: Final = f"""
@@ -75,6 +77,10 @@ SELECT event, {COLUMNS} FROM results WHERE queue = %s AND step = '' AND state = 
 _COUNTS: Final = """
 SELECT queue, state, COUNT(*) FROM results WHERE step = '' AND queue IN ({}) AND state IN ({}) GROUP BY queue, state
 """
+_UNFINISHED_AFTER: Final = f"""
+SELECT event FROM results WHERE queue = %s AND step = '' AND state IN {_NOT_ENDED} AND event > %s
+ORDER BY event LIMIT {IDS_PER_PAGE}
+"""  # noqa: S608
 _UNFINISHED_WITH_PREFIX: Final = f"""
 SELECT event FROM results WHERE queue = %s AND step = '' AND state IN {_NOT_ENDED} AND substr(event, 1, %s) = %s
 LIMIT %s
@@ -217,6 +223,14 @@ class FlowRows(Results):
         """Returns the ids that begin with ``prefix``, of flows that have not ended."""
         rows = self._select(_UNFINISHED_WITH_PREFIX, self._queue, len(prefix), prefix, limit)
         return [str(event) for (event,) in rows]
+
+    def scan_unfinished_ids(self) -> Iterator[str]:
+        """Yields the ids of all flows that have not ended, page by page."""
+        last_id = ""
+        while rows := self._select(_UNFINISHED_AFTER, self._queue, last_id):
+            for (event,) in rows:
+                last_id = str(event)
+                yield last_id
 
     def read_states(self, flow_ids: Sequence[str]) -> dict[str, int]:
         """Returns the ``FlowState`` of each of these flows that has begun."""

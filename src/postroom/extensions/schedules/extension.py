@@ -2,6 +2,8 @@
 
 import logging
 import time
+from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from postroom.base.wire.message import new_id
@@ -12,6 +14,7 @@ from postroom.extend import (
     Handler,
     PlannedSchedule,
     QueuePolicy,
+    ScheduledCall,
     current_tenant,
     find_queue,
     queue_json_publish,
@@ -75,6 +78,11 @@ class RunTimeSchedules(Extension):
 
     def schedules(self) -> list[PlannedSchedule]:
         return [_planned(schedule) for schedule in ScheduleStore().page()]
+
+    def scheduled_calls(self) -> Iterator[ScheduledCall]:
+        for schedule in ScheduleStore().scan():
+            message = partial(message_for, schedule, new_id())
+            yield ScheduledCall(schedule.name, schedule.job, is_paused=schedule.next is None, message=message)
 
     def search_schedules(self, text: str, limit: int) -> tuple[list[PlannedSchedule], int]:
         schedules, total = ScheduleStore().search(text, limit)

@@ -1,7 +1,7 @@
 """Reads and changes the stored schedules."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
@@ -17,6 +17,8 @@ from postroom.extensions.tenant_ids import MAX_READ, refuse_tenants_ids
 from .changes import Marks, ScheduleEvent, StoredSchedule, marks_after, schedule_after
 
 PAGE_SIZE: Final = 1000
+MAX_PENDING: Final = 100_000
+"""For so many schedules, ``scan`` considers the changes that are not applied yet."""
 
 Version = str
 """The version of a row, which a write compares."""
@@ -75,6 +77,27 @@ class ScheduleStore:
             if len(bodies) < size or len(schedules) == limit:
                 return schedules
             after = schedules[-1].name
+
+    def scan(self) -> Iterator[StoredSchedule]:
+        """Yields every schedule as it is after its pending changes. Unlike other reads, it does not store them."""
+        pending_names = set(self._rows.pending_names("", MAX_PENDING))
+        after = ""
+        while bodies := self._rows.page("", after, PAGE_SIZE):
+            schedules = [_decode(body) for body in bodies]
+            yield from (schedule for schedule in schedules if schedule.name not in pending_names)
+            after = schedules[-1].name
+        yield from filter(None, map(self._after_pending, sorted(pending_names)))
+
+    def _after_pending(self, name: str) -> StoredSchedule | None:
+        changes = self._rows.read_pending(name)
+        schedule = _schedule_in(self._rows.get(name))
+        marks = _marks_in(self._rows.marks(name))
+        for change in changes:
+            event = decode_event(change.body)
+            marks = marks_after(marks, event, change.published, exists=schedule is not None)
+            now = datetime.fromtimestamp(change.published, UTC)
+            schedule = schedule_after(schedule, event, change.published, marks, now)
+        return schedule
 
     def search(self, text: str, limit: int) -> tuple[list[StoredSchedule], int]:
         """Returns the first schedules whose names contain ``text``, and how many there are in all. Stalled ones come

@@ -45,6 +45,10 @@ class SearchQuery(Struct, frozen=True):
     time_range: TimeRange = ALL_TIME
     strict_deadline: bool = False
     """Whether even small queues are skipped when the time is over."""
+    queues: tuple[str, ...] = ()
+    """Exactly the queues to search, instead of ``queue``. RabbitMQ finds some only by their names."""
+    tells_running: bool = True
+    """Whether workers are asked which of their events have started. Otherwise all of them count as running."""
 
     def finds_by_field(self, queue: str) -> bool:
         """Returns whether the user may search by the values that the history has kept of a queue's jobs."""

@@ -205,7 +205,7 @@ class QueueSearch:
 
     def _add_event(self, queue: str, event: InspectedEvent) -> None:
         hit = event_hit(queue, event)
-        if event.state is EventState.IN_HAND:
+        if event.state is EventState.IN_HAND and self._run.query.tells_running:
             self._held_hits[queue, hit.id] = hit
         else:
             self._run.add_hit(hit)

@@ -175,6 +175,8 @@ class SearchRun:
 
 
 def _select_queues(query: SearchQuery, all_queues: list[str]) -> list[str]:
+    if query.queues:
+        return list(query.queues)
     if not query.queue:
         return all_queues
     queues = [query.queue]

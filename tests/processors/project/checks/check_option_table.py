@@ -135,7 +135,7 @@ def declare_celery(name, options):
         app.conf.beat_schedule = {"crossed": {"task": "crossed", "schedule": 3600}}
         Beat(app)
     elif options:  # No setting stands for these.
-        assign_tasks("celery.crossed", lambda message: None, options, companions=())
+        assign_tasks("celery.crossed", lambda message: None, options, companions=(), preflight=None)
     else:
         CeleryExtension(app).declare("celery.crossed")
     (queue,) = (queue for queue in runtime.current().registry.assignments if "crossed" in queue)
