@@ -102,6 +102,9 @@ class SimulatedDatabase:
         self._commit_callbacks[-1].append(cancel)
         return CancelOutcome.DEFERRED
 
+    async def call_in_transaction[T](self, act: Callable[[], T]) -> T:
+        return act()
+
     def in_transaction(self) -> bool:
         return self._owner is current()
 

@@ -43,6 +43,8 @@ def expected() -> dict[str, list[float]]:
         "a delay": of(message, "MAX_DELAY", unit=DAY),
         "`retry_for`": of(message, "MAX_DELAY", unit=DAY),
         "the time for which `once=True`": of("extensions.inbox.cleanup", "KEPT", unit=DAY),
+        "the wait for a missing worker": of("core.consumer.reporting.work_notices", "MARGIN")
+        + of("core.consumer.reporting.work_notices", "MAX_SECONDS", unit=HOUR),
         "the wait of a job that needs newer code": of("base.policy.retry", "NEWER_CODE_TIMEOUT", unit=DAY),
         "a schedule's name": of("extensions.schedules.schedules", "MAX_NAME_LENGTH"),
         "a cron expression": of("base.schedules.schedule_times", "MAX_CRON_LENGTH"),

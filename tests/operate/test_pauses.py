@@ -4,12 +4,14 @@ import json
 import signal
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from urllib.parse import urlsplit
 
 import pytest
 
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.connect import connect
 from postroom.operate.events.audit import latest_pauses
+from testbed.proxy import Proxy
 from testbed.waiting import TIMEOUT
 from tests.forked import Process
 from tests.frozen import freeze
@@ -89,9 +91,13 @@ class Bank:
         names = [queue["queue"] for queue in queues if queue.get("paused") and self._suffix in queue["queue"]]
         return {name.replace(f"-{self._suffix}", "") for name in names}
 
+    def workers(self, name: str) -> int:
+        (queue,) = json.loads(self.project.ok("queues", self.queue(name), "--json"))["queues"]
+        return int(queue["consumers"])
+
     @contextmanager
-    def worker(self) -> Iterator[Process]:
-        process = self.project.start("worker", "--processes", "1", "--threads", "2", "--grace", "1")
+    def worker(self, *flags: str) -> Iterator[Process]:
+        process = self.project.start("worker", "--processes", "1", "--threads", "2", "--grace", "1", *flags)
         try:
             yield process
         finally:
@@ -173,6 +179,58 @@ def test_a_frozen_worker_is_unknown_and_never_idle(bank: Bank) -> None:
         assert "unknown: a worker of" in result.err
         assert "no job is running" not in result.out
         assert "no job is running" in bank.project.ok("pause", "--all", "--wait")
+
+
+@pytest.mark.slow
+def test_a_disconnected_worker_is_unknown_until_it_returns(bank: Bank) -> None:
+    project = bank.project
+    port = urlsplit(project.broker).port
+    if port is None:
+        pytest.skip("SQLite has no connection that could be lost")
+    bank.enqueue("blocked", 1)
+    with closing(Proxy(port)) as proxy, bank.worker("--broker", proxy.through(project.broker)) as worker:
+        eventually(lambda: bank.started("blocked") == [0], worker)
+        assert project.command("pause", "--all", "--wait", "--timeout", "1").status == 1
+        proxy.redirect(None)
+        result = project.command("pause", "--all", "--wait", "--timeout", "2")
+        assert result.status == 1
+        assert f"{worker.pid}" in result.err.partition("does not answer, and has not stopped")[0]
+        assert "no job is running" not in result.out
+        (project.folder / "release").touch()
+        proxy.redirect(port)
+        assert "no job is running" in project.ok("pause", "--all", "--wait")
+    assert bank.started("blocked") == [0]
+
+
+@pytest.mark.slow
+def test_a_worker_that_was_killed_on_this_host_delays_no_pause(bank: Bank) -> None:
+    bank.enqueue("blocked", 1)
+    worker = bank.project.start("worker", "--processes", "1")
+    try:
+        eventually(lambda: bank.started("blocked") == [0], worker)
+    finally:
+        worker.kill()
+        worker.communicate(timeout=TIMEOUT)
+    assert "no job is running" in bank.project.ok("pause", "--all", "--wait", "--timeout", "15")
+
+
+@pytest.mark.slow
+def test_the_pause_of_all_queues_holds_jobs_and_flows_in_several_workers(bank: Bank) -> None:
+    names = ["quick", "ordered", "payouts"]
+    for name in names:
+        bank.enqueue(name, COUNT)
+    with bank.worker() as worker, bank.worker():
+        eventually(lambda: all(bank.started(name) for name in names), worker)
+        assert "no job is running" in bank.project.ok("pause", "--all", "--wait")
+        started = [bank.started(name) for name in names]
+        assert sum(map(len, started)) < len(names) * COUNT
+        assert bank.paused() >= {*names, "payouts.steps"}
+        with bank.worker():
+            eventually(lambda: bank.workers("quick") == 3, worker)
+            assert [bank.started(name) for name in names] == started
+            bank.project.ok("resume", "--all")
+            eventually(lambda: all(len(bank.started(name)) >= COUNT for name in names), worker)
+    assert [bank.started(name) for name in names] == [list(range(COUNT))] * len(names)
 
 
 def test_a_pause_that_is_not_confirmed_fails(bank: Bank) -> None:

@@ -3,8 +3,10 @@
 ``name`` is what the operator has named: a queue, a group or ``ALL_QUEUES``. ``queues`` are those that it stands for.
 """
 
+import os
 import time
 from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -12,12 +14,17 @@ from msgspec import Struct
 from postroom.base.formatting import describe_duration, pluralize
 from postroom.base.policy.controls import PAUSE_DELAY
 from postroom.base.policy.report import ConsumerReport
+from postroom.base.system import process_tree
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.merged_reports import expanded
 from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, ReportQuestion
+from postroom.brokers.typed_stream import CLOCK_TOLERANCE, DecodedEntry, TypedStream
+from postroom.core.consumer.reporting import work_notices
+from postroom.core.consumer.reporting.work_notices import WorkNotice
+from postroom.core.publish.limits import wait_for_key_pause
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError
 from postroom.operate.events.audit import Actor, AuditEntry, latest_pauses, record_change
@@ -28,8 +35,6 @@ CONFIRM_TIMEOUT: Final = 5.0
 BROADCAST_TIMEOUT: Final = 0.5
 """Seconds for one round of answers on a broker that cannot tell when all workers have answered."""
 POLL_INTERVAL: Final = 0.2
-KEY_DELAY: Final = 2.0
-"""Seconds in which workers follow the pause of a key, as ``ControlStore.change`` promises."""
 
 
 class Activity(Struct, frozen=True):
@@ -83,8 +88,7 @@ def resume(broker: Broker, name: str, queues: list[str], actor: Actor, reason: s
 def await_key_pause(broker: Broker, queue: str) -> None:
     """Waits until the queue's workers, if it has any, follow a key's pause that has just been stored. Raises
     BrokerError."""
-    if broker.other_processes and any(broker.consumer_counts(with_parts(broker, queue)).values()):
-        time.sleep(KEY_DELAY)
+    wait_for_key_pause(broker, with_parts(broker, queue))
 
 
 def describe_pause_of_all(broker: Broker) -> str:
@@ -122,6 +126,9 @@ class PauseWatch:
         self._queues = known_queues(broker) if self._covers_all else queues
         self._expected = {} if broker.knows_consumers else broker.consumer_counts(self._queues)
         self._answered: defaultdict[str, set[str]] = defaultdict(set)  # the workers of each queue, in any round
+        self._notice_stream = TypedStream(broker, work_notices.STREAM, WorkNotice)
+        self._notice_offset: int | None = None
+        self._notices: dict[str, DecodedEntry[WorkNotice]] = {}  # the latest of each worker
 
     def wait(self, idle_timeout: float | None = None) -> Activity:
         """Waits up to ``CONFIRM_TIMEOUT`` until no worker starts a job. With ``idle_timeout``, it waits for so many
@@ -131,7 +138,7 @@ class PauseWatch:
         deadline = time.monotonic() + (CONFIRM_TIMEOUT if idle_timeout is None else idle_timeout)
         while True:
             try:
-                activity = self._look()
+                activity = self._look(awaits_idle=idle_timeout is not None)
             except BrokerError as error:
                 activity = Activity([], [str(error)])
             awaits_jobs = idle_timeout is not None and bool(activity.busy)
@@ -139,7 +146,7 @@ class PauseWatch:
                 return activity
             time.sleep(POLL_INTERVAL)
 
-    def _look(self) -> Activity:
+    def _look(self, *, awaits_idle: bool) -> Activity:
         reports_by_queue = self._ask()
         queues = sorted({*self._queues, *reports_by_queue})
         unknown = []
@@ -155,8 +162,28 @@ class PauseWatch:
                 f"a worker of {unconfirmed[0]}{others} has not confirmed the pause, and may still run jobs. "
                 "It may be frozen or disconnected, or run an earlier release of Postroom"
             )
+        if awaits_idle and self._broker.other_processes:
+            unknown += self._describe_missing_workers(reports_by_queue)
         busy = [report for queue in queues for report in reports_by_queue[queue] if report.in_hand]
         return Activity(busy, unknown)
+
+    def _describe_missing_workers(self, reports_by_queue: Mapping[str, list[ConsumerReport]]) -> Iterator[str]:
+        """Yields a sentence for each worker that has announced work in these queues, and has not answered."""
+        answering = {report.consumer for reports in reports_by_queue.values() for report in reports}
+        self._notice_offset = self._notice_stream.read_since(
+            lambda entry: self._notices.update({entry.value.consumer: entry}),
+            age=work_notices.MAX_SECONDS + CLOCK_TOLERANCE,
+            after=self._notice_offset,
+        )
+        for worker, entry in self._notices.items():
+            notice = entry.value
+            seconds_left = entry.appended + notice.seconds - time.time()
+            is_concerned = any(self._covers_all or queue in self._queues for queue in notice.queues)
+            if is_concerned and seconds_left > 0 and worker not in answering and not _has_exited(notice):
+                yield (
+                    f"the {worker} does not answer, and has not stopped. If it has only lost its connection, its "
+                    f"jobs may run for another {describe_duration(seconds_left)}"
+                )
 
     def _ask(self) -> defaultdict[str, list[ConsumerReport]]:
         reports: dict[tuple[str, str], ConsumerReport] = {}
@@ -185,3 +212,15 @@ class PauseWatch:
             return figures.consumers <= active_count and (figures.in_hand or 0) <= sum(held_counts)
         holder_count = sum(count > 0 for count in held_counts)
         return figures.consumers <= holder_count and len(self._answered[queue]) >= self._expected.get(queue, 0)
+
+
+def _has_exited(notice: WorkNotice) -> bool:
+    """Returns whether the worker is known to be dead, which only a process in the same container or host can see."""
+    is_visible = bool(notice.pid_namespace) and notice.pid_namespace == process_tree.pid_namespace()
+    if not is_visible:
+        return False
+    try:
+        os.kill(notice.pid, 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)  # The worker may belong to another user.
+    return False

@@ -5,6 +5,7 @@ import signal
 import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from .threads import sleep
@@ -47,6 +48,16 @@ class Process(NamedTuple):
 def is_visible() -> bool:
     """Returns whether the system shows the threads of this process."""
     return bool(_list_folder("/proc/self/task"))
+
+
+def pid_namespace() -> str:
+    """Returns a name that two processes share only if they see the same process ids, or "" without ``/proc``. A
+    host's name does not say that, because containers may share it."""
+    boot_id = read_file("/proc/sys/kernel/random/boot_id").decode().strip()
+    try:
+        return boot_id and f"{boot_id} {Path('/proc/self/ns/pid').readlink()}"
+    except OSError:
+        return ""
 
 
 def tick_at(moment: float) -> int:

@@ -57,6 +57,7 @@ from .reporting.status import StatusReporter
 from .reporting.systemd import SystemdNotifier
 from .reporting.unserved_queues import UnservedQueues
 from .reporting.watchdog import Watchdog
+from .reporting.work_notices import WorkNotices
 from .shutdown import GracePeriod, Shutdown
 from .stop_request import StopRequest
 from .until_empty import connect_with_timeout, report_slow_import
@@ -262,6 +263,7 @@ class Consumer:
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(parts.session, parts.queues, parts.cycle, stop.give_up)
         self._metrics = MetricsWriter(self._broker, self._log.metrics, self._reports_for_metrics)
+        self._work_notices = WorkNotices(self._broker, parts.name, parts.active, executors)
         self._unserved = UnservedQueues(self._broker, options.queues, lambda: self._declared, parts.queues)
         self._status = StatusReporter(
             session=parts.session,
@@ -285,6 +287,7 @@ class Consumer:
             executors=executors,
             grace_period=GracePeriod(executors, stop, options.usual_grace, is_extensible=options.grace is None),
             metrics=self._metrics,
+            work_notices=self._work_notices,
             log=self._log,
             disconnect=parts.disconnect,
         )
@@ -317,6 +320,7 @@ class Consumer:
             connect_task.cancel()
             return self._stop.exit_status
         connect_task.result()
+        self._work_notices.start(self._initial_queues)
         self._log.keep_history(self._broker, self._declared, self._initial_queues)
         self._pools.start(self._first_executor, self._declared, self._initial_queues)
         if reload_on_sighup:

@@ -19,6 +19,7 @@ from .queue_state import QueueState
 from .recording.log import ConsumerLog, describe_event
 from .recording.metrics import MetricsWriter
 from .reporting import cut_offs
+from .reporting.work_notices import WorkNotices
 from .schedules.schedule_publisher import SchedulePublishers
 from .session.subscriptions import Subscriptions
 from .stop_request import StopRequest
@@ -85,6 +86,7 @@ class Shutdown(Struct, frozen=True, kw_only=True):
     executors: Executors
     grace_period: GracePeriod
     metrics: MetricsWriter
+    work_notices: WorkNotices
     log: ConsumerLog
     disconnect: Callable[[], Coroutine[Any, Any, None]]
 
@@ -117,7 +119,7 @@ class Shutdown(Struct, frozen=True, kw_only=True):
         await schedules_task
         # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
         await self.settlement.finish_before_exit(max(MIN_SETTLEMENT_TIME, self.grace_period.seconds_left))
-        await asyncio.gather(self.metrics.finish(), self.log.finish())
+        await asyncio.gather(self.metrics.finish(), self.work_notices.finish(), self.log.finish())
         await recording_task
         await self.disconnect()
         if unfinished_names:

@@ -197,8 +197,9 @@ class Route[P]:
             limit: How many of the key's jobs may run at the same time. It needs no key if the declared ``limit``
                 counts the whole queue.
             rate: How many of the key's jobs may start, as in ``"100/m"``. It needs a key as ``limit`` does.
-            paused: True starts no more of the key's jobs, and no more steps of its flows. False resumes them,
-                and also ends a hold.
+            paused: True starts no more of the key's jobs, and no more steps of its flows. The call then waits
+                2 seconds, until the workers follow it. In a transaction it cannot wait, and that time begins at the
+                commit. False resumes the jobs, and also ends a hold.
             total_limit: The limit of the whole queue. Give no key with it.
             total_rate: The rate of the whole queue. Give no key with it.
             connection: The transaction to join, as for an enqueue.

@@ -1,5 +1,6 @@
 """Limited jobs are sent ahead to executors, and still obey changes and use every free slot."""
 
+import asyncio
 import importlib
 import signal
 import time
@@ -53,6 +54,21 @@ def test_a_job_that_was_sent_ahead_obeys_a_pause(simulated, scope):
     job.set_limits(key=7, paused=False)
     simulated.broker.resume("on_threads")
     simulated.until(lambda: len(runs) == 8)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_no_job_of_a_key_starts_once_its_pause_has_returned(simulated, is_async):
+    job, runs, _ = start_worker(simulated, "on_threads")
+    job.enqueue_many([(7, QUICK)] * 500)
+    simulated.until(lambda: len(runs) > 20)
+    if is_async:
+        asyncio.run(job.aset_limits(key=7, paused=True))
+    else:
+        job.set_limits(key=7, paused=True)
+    returned_at = time.monotonic()
+    time.sleep(3)
+    assert len(runs) < 500
+    assert max(end for _, _, end in runs) < returned_at
 
 
 @pytest.mark.parametrize(("limits", "least_gap"), [({"limit": 1}, QUICK), ({"rate": "2/s"}, 0.4)])

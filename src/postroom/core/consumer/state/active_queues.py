@@ -1,6 +1,7 @@
 """Says which of a consumer's queues have work, so that its loops skip the others."""
 
 import time
+from collections.abc import Callable
 from typing import Protocol
 
 from .suspects import Suspects
@@ -21,6 +22,8 @@ class ActiveQueues[Q: LocalQueue]:
     empty. ``StatusReporter`` removes a queue when it has found it empty."""
 
     def __init__(self) -> None:
+        self.on_activation: Callable[[Q], None] = lambda queue: None
+        """Is called with a queue that was not active."""
         self._queues: dict[str, Q] = {}
         self._with_waiting: dict[str, Q] = {}
         self._with_suspects: dict[str, Q] = {}
@@ -29,6 +32,7 @@ class ActiveQueues[Q: LocalQueue]:
         if queue.name not in self._queues:
             self._queues[queue.name] = queue
             queue.active_since = time.monotonic()
+            self.on_activation(queue)
 
     def add_with_waiting(self, queue: Q) -> None:
         self.add(queue)
