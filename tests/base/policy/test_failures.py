@@ -2,7 +2,13 @@
 
 import pytest
 
-from postroom.base.policy.failures import FailureTracker, endless_retries, find_constant_failures, needs_newer_code
+from postroom.base.policy.failures import (
+    FailureTracker,
+    are_few_bad_events,
+    endless_retries,
+    find_constant_failures,
+    needs_newer_code,
+)
 
 
 def _of(now: float, *consumers: FailureTracker) -> list[tuple[str, int]]:
@@ -46,6 +52,28 @@ def test_several_consumers_are_judged_together() -> None:
     assert _of(20.0, one, other) == [("c", 1), ("b", 1), ("a", 1)]
     one.consumed(13.0)  # on a machine with the right code
     assert _of(20.0, one, other) == []
+
+
+@pytest.mark.parametrize(
+    ("successes", "failures", "are_few"),
+    [(297, 3, True), (1995, 5, True), (10, 3, False), (300, 60, False), (100_000, 99, True), (100_000, 100, False)],
+)
+def test_failures_after_a_batch_are_few_by_their_share(successes: int, failures: int, are_few: bool) -> None:
+    consumer = FailureTracker()
+    consumer.consumed(100.0, successes)
+    for event in range(failures):
+        consumer.failed(5000.0, str(event), "ValueError", lasted=4950.0)
+    assert are_few_bad_events([consumer.report(5001.0)]) is are_few
+
+
+def test_the_retries_of_bad_events_hide_no_outage() -> None:
+    consumer = FailureTracker()
+    consumer.consumed(100.0, 1000)
+    for event in "abc":
+        consumer.failed(200.0, event, "ConnectionError")
+    for event in "xyz":
+        consumer.failed(201.0, event, "ValueError", lasted=150.0)
+    assert not are_few_bad_events([consumer.report(202.0)])
 
 
 def test_a_retried_event_is_gone_after_an_hour() -> None:

@@ -1,7 +1,8 @@
 """Decides the state of a queue, a consumer or an outbox from its metrics, for ``postroom check``."""
 
 import enum
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Sequence
 
 from msgspec import Struct
 
@@ -10,6 +11,7 @@ from .failures import (
     MANY_FAILURES,
     FailureReport,
     RecentFailure,
+    are_few_bad_events,
     fails_intermittently,
     find_constant_failures,
     needs_newer_code,
@@ -130,6 +132,8 @@ class QueueObservation(Struct, frozen=True):
         oldest: The age of the oldest ready event, or None if the broker does not know it.
         former: The stored failures of consumers that no longer answer.
         backlog_age: The seconds for which the stored metrics have shown ready events.
+        gone: The ids of failed events that were looked for in the broker, and are no longer there.
+        resumed: The seconds since the queue's last pause has ended, if that is known.
     """
 
     ready: int
@@ -142,6 +146,8 @@ class QueueObservation(Struct, frozen=True):
     oldest: float | None = None
     former: Sequence[FailureReport] = ()
     backlog_age: float = 0.0
+    gone: Collection[str] = ()
+    resumed: float = math.inf
 
     @property
     def failures(self) -> list[FailureReport]:
@@ -206,7 +212,7 @@ def judge_backlog(observation: QueueObservation, thresholds: CheckThresholds) ->
 def _judge_progress(observation: QueueObservation, thresholds: CheckThresholds) -> Judgement:
     """Judges how quickly the consumers drain a backlog. At least one of them must have answered."""
     reports = observation.reports
-    stalled_seconds = seconds_without_progress(reports)
+    stalled_seconds = min(seconds_without_progress(reports), observation.resumed)
     if stalled_seconds > _stuck_threshold(reports, thresholds):
         return Judgement(Level.CRITICAL, CheckState.STUCK, stalled_seconds)
     drain_time = time_to_clear(observation.ready, reports)
@@ -216,7 +222,7 @@ def _judge_progress(observation: QueueObservation, thresholds: CheckThresholds) 
             return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
         return _judge_starting(observation, thresholds, stalled_seconds)
 
-    if _backlog_age(observation) > thresholds.steady_after:
+    if min(_backlog_age(observation), observation.resumed) > thresholds.steady_after:
         state = CheckState.BACKLOG_STEADY
         warning_time, critical_time = thresholds.steady
     else:
@@ -250,7 +256,7 @@ def judge_consumers(observation: QueueObservation, thresholds: CheckThresholds) 
         return Judgement(Level.CRITICAL, CheckState.NO_ANSWER)
     if judgement := judge_failures(observation):
         return judgement
-    stalled_seconds = seconds_without_progress(observation.reports)
+    stalled_seconds = min(seconds_without_progress(observation.reports), observation.resumed)
     if backlog(observation.ready, observation.reports) and stalled_seconds > _stuck_threshold(
         observation.reports, thresholds
     ):
@@ -286,8 +292,8 @@ def _finds_empty(report: ConsumerReport) -> bool:
 
 
 def judge_failures(observation: QueueObservation) -> Judgement | None:
-    """Returns FAILING if every event fails, unless the failures are those of one key."""
-    if find_failing_key(observation.failures):
+    """Returns FAILING if every event fails, unless the failures are those of one key or of a few bad events."""
+    if find_failing_key(observation.failures) or are_few_bad_events(observation.failures):
         return None
     return _judge_constant_failures(observation)
 
@@ -316,6 +322,8 @@ def are_gone(failures: Sequence[RecentFailure], observation: QueueObservation) -
 
 
 def _is_gone(failure: RecentFailure, observation: QueueObservation) -> bool:
+    if failure.event in observation.gone:
+        return True
     if observation.dead:
         return False
     if failure.fate == "retried":
@@ -419,7 +427,8 @@ def _judge_starting(observation: QueueObservation, thresholds: CheckThresholds, 
     queue stuck, but it may have been before a restart, which does not show that it works."""
     if any(report.limited and seconds < report.limited.interval for report in observation.reports):
         return Judgement(Level.OK, CheckState.STARTING, seconds)  # Its rate may have allowed no start yet.
-    is_doubtful = seconds > UNPROVEN_AFTER or (observation.oldest or 0.0) > thresholds.stuck
+    longest_wait = min(observation.oldest or 0.0, observation.resumed)
+    is_doubtful = seconds > UNPROVEN_AFTER or longest_wait > thresholds.stuck
     return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, seconds)
 
 

@@ -33,6 +33,8 @@ RECOVERED_BY: Final = 50
 """The seconds with only successes, or the consecutive successes, after which a handler no longer fails often."""
 JUST_SUCCEEDED: Final = 10.0
 """Seconds after a success in which a handler that fails often is not said to fail with every event."""
+MAX_BAD_EVENTS: Final = 100
+"""From so many failed events in a row on, the handler is implicated however many have succeeded before them."""
 MAX_ERRORS: Final = 20
 MAX_FAILURE_SAMPLES: Final = 100
 MAX_MESSAGE_LENGTH: Final = 300
@@ -75,6 +77,18 @@ class RecentFailure(Struct, frozen=True):
     error: str
     fate: str = ""  # a ``Fate``
     delay: float = 0.0  # the seconds from its last failure to its retry, if known
+    lasted: float = 0.0  # the seconds from its first failure, in any consumer, to its last
+
+
+class SuccessRun(Struct, frozen=True, array_like=True):
+    """A consumer's latest ``count`` successes, between which at most ``WINDOW`` seconds passed. ``seconds`` is the
+    time since the last of them."""
+
+    count: int
+    seconds: float
+
+    def older_by(self, seconds: float) -> SuccessRun:
+        return SuccessRun(self.count, self.seconds + seconds)
 
 
 class RecentAttempts(Struct, frozen=True, omit_defaults=True):
@@ -161,6 +175,11 @@ class _FailedEvent(Struct, frozen=True):
     error: str
     fate: Fate
     delay: float
+    first_failed_at: float
+
+    def report(self, event: str, now: float) -> RecentFailure:
+        lasted = self.failed_at - self.first_failed_at
+        return RecentFailure(event, now - self.failed_at, self.attempts, self.error, self.fate, self.delay, lasted)
 
 
 class _Bucket(Struct):
@@ -184,6 +203,7 @@ class FailureTracker:
         self._buckets: deque[_Bucket] = deque(maxlen=SAMPLE_SIZE)  # only those with attempts
         self._samples: deque[_FailureSample] = deque(maxlen=MAX_FAILURE_SAMPLES)
         self._success_streak = 0
+        self._run_length = 0
         self._succeeded_keys = KeyTracker()
         self._failed_keys = KeyTracker()
         self._retry_streaks: dict[str, _RetryStreak] = {}  # by the events' name
@@ -219,6 +239,9 @@ class FailureTracker:
         """Records that a number of events have succeeded, which have these keys."""
         for key in keys:
             self._succeeded_keys.add(now, key)
+        if self._succeeded_at is not None and now - self._succeeded_at > WINDOW:
+            self._run_length = 0
+        self._run_length += events
         self._succeeded_at = now
         self._failed_events.clear()
         self._current_bucket(now).consumed += events
@@ -235,14 +258,17 @@ class FailureTracker:
         step: str = "",
         key: str = "",
         delay: float = 0.0,
+        lasted: float = 0.0,
     ) -> None:
-        """Records a failed attempt. ``error`` is as in ``RecentFailure``, and ``message`` is the whole error. Only
-        the latest ``MANY_FAILURES`` events are kept."""
+        """Records a failed attempt. ``error`` and ``lasted`` are as in ``RecentFailure``, and ``message`` is the
+        whole error. Only the latest ``MAX_BAD_EVENTS`` events are kept."""
         attempts = 1
+        first_failed_at = now - lasted
         if previous_failure := self._failed_events.pop(event, None):
             attempts += previous_failure.attempts
-        self._failed_events[event] = _FailedEvent(now, attempts, error, fate, delay)
-        if len(self._failed_events) > MANY_FAILURES:
+            first_failed_at = min(first_failed_at, previous_failure.first_failed_at)
+        self._failed_events[event] = _FailedEvent(now, attempts, error, fate, delay, first_failed_at)
+        if len(self._failed_events) > MAX_BAD_EVENTS:
             del self._failed_events[next(iter(self._failed_events))]
         self._failed_keys.add(now, key, event)
         self._current_bucket(now).failed += 1
@@ -263,12 +289,7 @@ class FailureTracker:
         self._needed_newer_code_at = now
 
     def report(self, now: float, release: str = "") -> FailureReport:
-        failures = [
-            RecentFailure(
-                event, now - failure.failed_at, failure.attempts, failure.error, failure.fate, failure.delay
-            )
-            for event, failure in self._failed_events.items()
-        ]
+        failures = self._latest_failures(now)
         recent = self._summarize_attempts(now)
         return FailureReport(
             consumed=seconds_since(self._succeeded_at, now),
@@ -281,7 +302,17 @@ class FailureTracker:
             retries=self._current_retries(now),
             succeeded_key=self._succeeded_keys.report(now),
             failed_key=self._failed_keys.report(now, with_name=True) if failures or recent.failed else None,
+            failed_count=len(self._failed_events),
+            successes=None if self._succeeded_at is None else SuccessRun(self._run_length, now - self._succeeded_at),
         )
+
+    def _latest_failures(self, now: float) -> list[RecentFailure]:
+        """Returns the events that have failed last. It adds those that have begun to fail last, because the retries
+        of older ones would hide them."""
+        by_last_failure = list(self._failed_events)
+        by_first_failure = sorted(by_last_failure, key=lambda event: self._failed_events[event].first_failed_at)
+        chosen = {*by_last_failure[-MANY_FAILURES:], *by_first_failure[-MANY_FAILURES:]}
+        return [failure.report(event, now) for event, failure in self._failed_events.items() if event in chosen]
 
     def _current_retries(self, now: float) -> list[Retries]:
         copies = []
@@ -336,7 +367,7 @@ class FailureReport(Struct, frozen=True, omit_defaults=True):
     """A consumer's recent failures in one queue."""
 
     consumed: float | None = None  # seconds since the last success; None if there was none
-    latest: list[RecentFailure] = []  # at most ``MANY_FAILURES`` events that have failed since then, oldest first
+    latest: list[RecentFailure] = []  # a few of the events that have failed since then, oldest first
     newer: float | None = None  # seconds since an event last needed newer code; None if none did
     recent: RecentAttempts = RecentAttempts()
     expiries: Expiries | None = None
@@ -345,6 +376,8 @@ class FailureReport(Struct, frozen=True, omit_defaults=True):
     retries: list[Retries] = []
     succeeded_key: LatestKey | None = None  # None if no event had a key
     failed_key: LatestKey | None = None
+    failed_count: int = 0  # the events that have failed since the last success, up to ``MAX_BAD_EVENTS``
+    successes: SuccessRun | None = None
 
     @property
     def is_clean(self) -> bool:
@@ -356,7 +389,7 @@ def strip_for_storage(report: FailureReport) -> FailureReport:
     """Returns the part of a report that must outlive its consumer. It has no error messages and only digests of keys,
     because ``erase`` cannot reach the stream that stores it."""
     if report.is_clean:
-        return FailureReport(report.consumed, succeeded_key=report.succeeded_key)
+        return FailureReport(report.consumed, succeeded_key=report.succeeded_key, successes=report.successes)
     recent = structs.replace(report.recent, errors={}, examples={})
     failed_key = report.failed_key and structs.replace(report.failed_key, name="")
     return structs.replace(report, newer=None, retries=[], recent=recent, failed_key=failed_key)
@@ -389,6 +422,8 @@ def age_report(report: FailureReport, age: float, success_age: float, successes:
         expiries=expiries,
         succeeded_key=report.succeeded_key and report.succeeded_key.older_by(age),
         failed_key=report.failed_key and report.failed_key.older_by(age),
+        failed_count=report.failed_count if failures else 0,
+        successes=report.successes and report.successes.older_by(age),
     )
 
 
@@ -455,6 +490,25 @@ def find_constant_failures(reports: Sequence[FailureReport]) -> list[RecentFailu
     if has_never_succeeded and attempts >= MANY_FAILURES:
         return failures
     return []
+
+
+def are_few_bad_events(reports: Sequence[FailureReport]) -> bool:
+    """Returns whether the latest failures are only the remainder of a batch that has mostly succeeded. Retries run
+    last, so its bad events fail in a row. But they are few, and had begun to fail by the time of the last success."""
+    runs = [report.successes for report in reports if report.successes]
+    if not runs:
+        return False
+    success_age = min(run.seconds for run in runs)
+    failures = failures_since_success(reports)
+    new_failures = [
+        failure for failure in failures if failure.seconds + failure.lasted < success_age - JUST_SUCCEEDED
+    ]
+    if len(new_failures) >= MANY_FAILURES:
+        return False
+    # Each consumer may have tried the same events, so the counts cannot be added.
+    failed_count = max(len(failures), *(report.failed_count for report in reports))
+    success_count = max(run.count for run in runs if run.seconds <= success_age + WINDOW)
+    return failed_count < min(MAX_BAD_EVENTS, HIGH_FAILURE_SHARE * (success_count + failed_count))
 
 
 def failures_since_success(reports: Sequence[FailureReport]) -> list[RecentFailure]:

@@ -83,11 +83,17 @@ class ThroughputTally(Struct):
 
     def add(self, now: float, seconds: float, events: int) -> None:
         """Records a number of finished ``events`` that took ``seconds`` in total."""
-        factor = self._decay_factor(now)
-        self._events = self._events * factor + events
-        self._seconds = self._seconds * factor + seconds
+        self.advance(now)
+        self._events += events
+        self._seconds += seconds
         self.mean = self._seconds / self._events
         self.done += events
+
+    def advance(self, now: float) -> None:
+        """Records that the queue has moved, without counting an event."""
+        factor = self._decay_factor(now)
+        self._events *= factor
+        self._seconds *= factor
         self.latest = now
 
     def rate(self, now: float) -> float:

@@ -222,6 +222,16 @@ def after_failure(message: Message, failure: FailedAttempt, options: RetryOption
     return _retry_with_backoff(message, headers, plan, options, moment)
 
 
+def after_pause(message: Message, failure: FailedAttempt, options: RetryOptions, moment: Moment) -> Verdict:
+    """Returns the verdict for an event that a pause has kept from going on. It is postponed, but that is no retry."""
+    headers = h.without_past(message.headers) if failure.checkpointed else message.headers
+    if is_acknowledged(message, failure, moment.now):
+        return AckVerdict()
+    new_headers = _remove_obsolete(h.rescheduled(headers))
+    new_headers[h.PAUSED] = h.number(headers, h.PAUSED) + 1
+    return _retry(message, new_headers, failure.after, options)
+
+
 def _retry_with_backoff(
     message: Message, headers: Headers, plan: RetryPlan, options: RetryOptions, moment: Moment
 ) -> Verdict:
@@ -292,6 +302,7 @@ def _retry(message: Message, headers: Headers, delay: float, options: RetryOptio
 def _remove_obsolete(headers: Headers) -> Headers:
     """Removes the headers that an outcome makes obsolete."""
     headers.pop(h.EXHAUSTED, None)
+    headers.pop(h.PAUSED, None)
     headers.pop(h.SUSPECT, None)
     headers.pop(h.NEEDS_WORKER, None)
     headers.pop(h.NEWER_SINCE, None)

@@ -66,6 +66,8 @@ ATTEMPTS: Final = "postroom-attempts"
 """The number of failed attempts that count towards ``max_attempts``."""
 RETRIES: Final = "postroom-retries"
 """How often the handler has raised a ``Retry`` that does not count as an attempt."""
+PAUSED: Final = "postroom-paused"
+"""How often in a row a pause has postponed the event, which is a step of a flow."""
 UNCONFIRMED: Final = "postroom-unconfirmed"
 """How many of the ``ATTEMPTS`` may have had their effect."""
 CRASHES: Final = "postroom-crashes"
@@ -157,6 +159,7 @@ _REQUEST_HEADERS: Final = (REPLY_TO, CORRELATION, DEADLINE, LIFETIME)
 _FAILURE_HEADERS: Final = (
     ATTEMPTS,
     RETRIES,
+    PAUSED,
     UNCONFIRMED,
     CRASHES,
     TIMEOUT_KILLS,

@@ -126,7 +126,7 @@ def check(targets: Sequence[PauseTarget], event: Message, own: Sequence[PauseTar
         if retry_while_unavailable(partial(_ask, broker(), target)):
             if target in own:
                 raise Paused(f"{target} is paused", after=0)
-            delay = min(1 + h.number(event.headers, h.RETRIES), MAX_POLL_INTERVAL)
+            delay = min(1 + h.number(event.headers, h.PAUSED), MAX_POLL_INTERVAL)
             item = step_key_in(event).item if h.STEP in event.headers else 0
             raise Paused(f"{target} is paused", after=delay + item // ITEMS_PER_SECOND)
 

@@ -1,5 +1,6 @@
 """What ``check``, ``doctor`` and the dashboard say about the state of a queue, and which command helps."""
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -130,6 +131,14 @@ def describe_waiting(count: int) -> str:
     if not count:
         return "No jobs are waiting."
     return f"{count_with_verb(count)} waiting."
+
+
+def with_more_waiting(problem: Problem, count: int, *, is_lower_bound: bool = False) -> Problem:
+    """Returns the problem of a queue with ``count`` further jobs, which wait for the same cause in other queues."""
+    total = problem.count + count
+    waiting = f"At least {describe_waiting(total)}" if is_lower_bound else describe_waiting(total)
+    description = re.sub(f"(At least )?{re.escape(describe_waiting(problem.count))}", waiting, problem.what, count=1)
+    return structs.replace(problem, what=description, count=total)
 
 
 def describe_failed_attempts(failures: Sequence[RecentFailure]) -> str:

@@ -2,15 +2,17 @@
 
 import math
 import time
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.retries import is_retry
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError
+from postroom.extensions.flows.pauses import inherited_targets
 
 from .listing import ListedQueue
 
@@ -26,11 +28,13 @@ MAX_AGE: Final = 60.0
 
 
 class DelayedCounts(Struct, frozen=True):
-    """A queue's delayed events, without the timers of flows. ``unread`` events may be of any kind."""
+    """A queue's delayed events, without the timers of flows. ``unread`` events may be of any kind. ``paused_with``
+    counts the steps that a pause has postponed, by the queues whose pause would do that."""
 
     retrying: int = 0
     scheduled: int = 0
     unread: int = 0
+    paused_with: dict[str, int] = {}
 
 
 class DelayedCounter:
@@ -80,12 +84,14 @@ class DelayedCounter:
         unread = 0
         if len(sample) == DELAYED_SAMPLE_SIZE:
             unread = max(0, total - len(sample))
-        return DelayedCounts(retrying=len(sample) - len(non_retries), scheduled=len(scheduled_events), unread=unread)
+        paused_with: Counter[str] = Counter()
+        for message in sample:
+            if h.PAUSED in message.headers:
+                paused_with.update({target.queue for target in inherited_targets(queue, message)})
+        return DelayedCounts(len(sample) - len(non_retries), len(scheduled_events), unread, dict(paused_with))
 
 
 def _with_debounced(counts: DelayedCounts, state: ListedQueue) -> DelayedCounts:
     """Adds the events that wait for a debounce, which only consumers know of."""
     debounced = max((report.keys.debounced for report in state.reports if report.keys), default=0)
-    return DelayedCounts(
-        retrying=counts.retrying, scheduled=counts.scheduled + debounced, unread=max(0, counts.unread - debounced)
-    )
+    return structs.replace(counts, scheduled=counts.scheduled + debounced, unread=max(0, counts.unread - debounced))

@@ -1,5 +1,6 @@
 """Lists queues, and combines the broker's figures with the consumers' reports and the outboxes."""
 
+import math
 from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
@@ -50,6 +51,8 @@ class ListedQueue(Struct):
         stored_failures: The failures that earlier consumers have stored. ``ProblemFinder`` sets them.
         sleeping_flows: The number of flows that sleep, or None if ``add_flow_counts`` could not count them.
         backlog_age: The seconds for which the stored metrics show a backlog. ``ProblemFinder`` sets it.
+        gone: The ids of failed events that are no longer in the broker. ``ProblemFinder`` sets them.
+        resumed: The seconds since its last pause has ended. ``ProblemFinder`` sets them if the queue is behind.
     """
 
     queue: str
@@ -62,6 +65,8 @@ class ListedQueue(Struct):
     stored_failures: list[FailureReport] = []
     sleeping_flows: int | None = 0
     backlog_age: float = 0.0
+    gone: frozenset[str] = frozenset()
+    resumed: float = math.inf
 
     @property
     def failures(self) -> list[FailureReport]:
@@ -83,6 +88,8 @@ class ListedQueue(Struct):
             oldest=figures.oldest,
             former=self.stored_failures,
             backlog_age=self.backlog_age,
+            gone=self.gone,
+            resumed=self.resumed,
         )
 
     @property

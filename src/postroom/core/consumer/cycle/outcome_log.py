@@ -107,7 +107,11 @@ class OutcomeLog:
         key = h.tenant_key(delivery.message.headers)
         fate = _fate_of(verdict)
         delay = verdict.delay if isinstance(verdict, RescheduleVerdict) else 0.0
-        failures.failed(time.monotonic(), delivery.message.id, error_type, message, fate, job_name, step, key, delay)
+        first_failed = h.moment(delivery.message.headers, h.FIRST_FAILED)
+        lasted = 0.0 if first_failed is None else max(0.0, time.time() - first_failed)
+        failures.failed(
+            time.monotonic(), delivery.message.id, error_type, message, fate, job_name, step, key, delay, lasted
+        )
 
     def _failures_for_update(self, delivery: Delivery) -> FailureTracker:
         """Returns the failures of the event's queue for an update, which the next record of the metrics stores."""

@@ -214,7 +214,8 @@ class Settlement:
             reason = f"it was cancelled after {format_run_time(failure.seconds)}"
             self.settle_cancellation(event, event.cancelled, reason, failure)
             return
-        verdict = policy.after_failure(event.delivery.message, failure, self.retry_options(event), self.moment())
+        decide = policy.after_pause if failure.is_paused else policy.after_failure
+        verdict = decide(event.delivery.message, failure, self.retry_options(event), self.moment())
         self._outcomes.record_failure(event.delivery, failure, verdict)
         if isinstance(verdict, BuryVerdict) and self._must_record_ending(event, failure):
             verdict = policy.mark_unrecorded(verdict, UnrecordedEnding.FAILED)

@@ -286,7 +286,10 @@ class ExecutorPool:
         executor.workload.memory = max(executor.workload.memory, outcome.memory)
         events = executor.workload.take(outcome.places)
         self._cycle.settle(queue, events, outcome)
-        queue.timing.add(outcome.seconds, events)
+        if isinstance(outcome, Failed) and outcome.is_paused and not outcome.checkpointed:
+            queue.timing.add_paused(outcome.seconds)
+        else:
+            queue.timing.add(outcome.seconds, events)
         executor.workload.finished_counts[outcome.queue] += len(outcome.places)
         self._dispatcher.add_run_time(queue, outcome.seconds)
         self.size.record_outcome(queue, outcome)

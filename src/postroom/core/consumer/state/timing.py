@@ -44,6 +44,11 @@ class Timing:
             if key in self._key_tallies:
                 self._key_tallies[key].add(now, seconds / len(events), 1)
 
+    def add_paused(self, seconds: float) -> None:
+        """Counts an event that a pause has postponed. It affects the prefetch, but is no measure of the work."""
+        self.mean = prefetch.update_mean(self.mean, seconds, 1)
+        self.tally.advance(time.monotonic())
+
     def measure_keys(self, header: str, keys: Iterable[str]) -> None:
         """Measures the events with these values of ``header`` separately from now on, and forgets all other keys."""
         now = time.monotonic()

@@ -1,10 +1,12 @@
 """Leaves out the problems that follow from another, so that one cause is one problem."""
 
+from collections import Counter
 from typing import Final
 
 from postroom.base.policy.checks import SEVERITY, CheckState
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.core.queues import registry
+from postroom.operate.health.check_texts import with_more_waiting
 
 UNSERVED_STATES: Final = frozenset({CheckState.NO_CONSUMERS, CheckState.NOT_CONSUMING, CheckState.NO_QUEUE})
 PROGRESS_STATES: Final = frozenset(
@@ -26,7 +28,8 @@ PROGRESS_STATES: Final = frozenset(
 
 
 def without_consequences(problems: list[Problem]) -> list[Problem]:
-    """Returns the problems that no other one in the list explains."""
+    """Returns the problems that no other one in the list explains. That of a flow then also counts the jobs that wait
+    in its other queues."""
     worst_by_subject: dict[str, Problem] = {}
     for problem in sorted(problems, key=lambda problem: (-SEVERITY.index(problem.level), not problem.alerts)):
         if problem.state in PROGRESS_STATES:
@@ -41,9 +44,21 @@ def without_consequences(problems: list[Problem]) -> list[Problem]:
             return True
         if problem.state is CheckState.SCHEDULE_LATE:
             return problem.queue in worst_by_subject and worst_by_subject[problem.queue].state in UNSERVED_STATES
+        return False
+
+    causes = []
+    companion_counts: Counter[str] = Counter()
+    for problem in problems:
+        if is_consequence(problem):
+            continue
         # The consumers of a flow's queue also serve its steps and its signals, and its pause covers its steps.
         owner_problem = worst_by_subject.get(owners.get(problem.subject, ""))
         is_shared = problem.state in (*UNSERVED_STATES, CheckState.PAUSED, CheckState.OLD_PAUSE)
-        return is_shared and owner_problem is not None and owner_problem.state is problem.state
-
-    return [problem for problem in problems if not is_consequence(problem)]
+        if is_shared and owner_problem is not None and owner_problem.state is problem.state:
+            companion_counts[owner_problem.key] += problem.count
+        else:
+            causes.append(problem)
+    return [
+        with_more_waiting(problem, companion_counts[problem.key]) if companion_counts[problem.key] else problem
+        for problem in causes
+    ]

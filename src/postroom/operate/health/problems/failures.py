@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.formatting import describe_duration, pluralize
-from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.checks import CheckState, Level, are_gone
 from postroom.base.policy.culprits import (
     ReleaseMinute,
     dominant_key,
@@ -25,6 +25,7 @@ from postroom.base.policy.failures import (
     current_expiries,
     endless_retries,
     failures_since_success,
+    find_constant_failures,
     is_often_failing,
     longest_outage,
     sum_recent_attempts,
@@ -99,6 +100,9 @@ def find_frequent_failures(state: ListedQueue) -> Iterator[Problem]:
     """Yields a problem if a large share of the queue's recent attempts has failed."""
     attempts = sum_recent_attempts(state.failures)
     if not is_often_failing(attempts):
+        return
+    constant_failures = find_constant_failures(state.failures)
+    if constant_failures and are_gone(constant_failures, state.observation):
         return
     total = attempts.consumed + attempts.failed
     description = (

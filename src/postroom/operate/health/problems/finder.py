@@ -1,7 +1,7 @@
 """Collects the problems from all detectors into one list."""
 
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postroom.base.databases import old_data
 from postroom.base.formatting import first_line
-from postroom.base.policy.checks import CheckState, CheckThresholds, Level
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level, judge_backlog
 from postroom.base.problem import BACKLOGS, Problem, broker_problem, cannot_check, headline, with_cause
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.stream import is_stream
@@ -21,6 +21,7 @@ from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
 from postroom.operate.events.audit import AuditEntry, latest_pauses
 from postroom.operate.health import queue_state, service_checks
+from postroom.operate.health.delayed import DelayedCounter
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues_in_broker
 from postroom.operate.held_back import refuses_workers
 
@@ -30,9 +31,11 @@ from .causes import combine_by_cause, worst_first
 from .consequences import without_consequences
 from .controls import find_control_problems
 from .dead_letters import DeadLetterSummaries
+from .gone_events import GoneEventFinder
 from .infrastructure import find_infrastructure_problems
 from .old_code import find_missed_deploy, find_old_code
 from .overlooked_events import OverlookedEventFinder
+from .pauses import EndedPause, find_last_pause, read_pause_entries, with_postponed_steps
 from .recent_metrics import RecentMetrics
 
 MAX_AGE: Final = 15.0
@@ -49,6 +52,8 @@ EFFECTS_OF_COPY: Final = frozenset(
     {CheckState.NO_RELAY, CheckState.OUTBOX_LATE, CheckState.SCHEDULE_LATE, CheckState.FLOWS_WAITING}
 )
 """The states that follow while a copy of a database holds back its work. They are left out too."""
+EFFECTS_OF_PAUSE: Final = frozenset({*BACKLOGS, CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING})
+"""The states that a pause may leave behind."""
 
 
 class ProblemFinder:
@@ -70,6 +75,8 @@ class ProblemFinder:
         self._recent_metrics = RecentMetrics(broker)
         self._dead_letters = DeadLetterSummaries(broker)
         self._overlooked_events = OverlookedEventFinder(broker)
+        self._gone_events = GoneEventFinder(broker)
+        self._delayed_counter = DelayedCounter(broker)
         self._schedules_cache = _CachedValue[schedules.ScheduleSnapshot](MAX_AGE)
         self._flows_cache = _CachedValue[list[Problem]](MAX_AGE)
         max_age = 0.0 if broker.polls_cheaply else MAX_REMOTE_AGE
@@ -155,6 +162,9 @@ class ProblemFinder:
             )
         with _report_read_error("metrics", problems):
             self._add_recorded_metrics(states)
+        with _report_read_error("failed jobs", problems):
+            for queue, gone in self._gone_events.find(states.values()).items():
+                states[queue] = structs.replace(states[queue], gone=gone)
         with _report_read_error("schedules", problems):
             snapshot = self._schedules_cache.get(lambda: schedules.read_schedules(self._broker))
             problems += schedules.find_schedule_problems(snapshot, states)
@@ -162,20 +172,24 @@ class ProblemFinder:
             problems += self._flows_cache.get(lambda: flows.find_overdue_flows(self._broker, states))
         with _report_read_error("limits", problems):
             problems += find_control_problems(self._broker, states)
+        get_thresholds = self._get_thresholds or queue_state.declared_thresholds()
         pauses: dict[str, AuditEntry] = {}
+        ended_pauses: dict[str, EndedPause] = {}
         with _report_read_error("audit log", problems):
             if paused_queues := [name for name, state in states.items() if state.figures_or_empty.paused]:
                 pauses = latest_pauses(self._broker, [ALL_QUEUES, *paused_queues])
+            ended_pauses = self._find_ended_pauses(states.values(), get_thresholds)
         broken_schedules = {problem.subject for problem in problems if problem.state is CheckState.SCHEDULE_BROKEN}
-        get_thresholds = self._get_thresholds or queue_state.declared_thresholds()
         for queue, state in states.items():
             problems += self._find_in_queue(
                 state,
                 get_thresholds(queue),
                 pause=pauses.get(queue) or pauses.get(ALL_QUEUES),
+                ended_pause=ended_pauses.get(queue),
                 can_ask_consumers=not listing.report_error,
                 has_broken_schedule=queue in broken_schedules,
             )
+        problems = with_postponed_steps(problems, self._delayed_counter, listing.queues)
         problems += self._overlooked_events.find(states.values(), get_thresholds)
         for state in listing.queues:
             if state.queue not in states:
@@ -266,6 +280,18 @@ class ProblemFinder:
             state_with_age = structs.replace(state, backlog_age=backlog_age)
             states[queue] = failures.with_stored_failures(state_with_age, self._broker, self._recent_metrics)
 
+    def _find_ended_pauses(
+        self, states: Iterable[ListedQueue], get_thresholds: queue_state.ThresholdLookup
+    ) -> dict[str, EndedPause]:
+        """Returns the last pause of each queue that is behind. Raises BrokerError."""
+        late_queues = []
+        for state in states:
+            judgement = judge_backlog(state.observation, get_thresholds(state.queue))
+            if judgement.level and judgement.state in EFFECTS_OF_PAUSE:
+                late_queues.append(state.queue)
+        entries = read_pause_entries(self._broker) if late_queues else []
+        return {queue: pause for queue in late_queues if (pause := find_last_pause(entries, queue))}
+
     def _with_culprits(self, problem: Problem, state: ListedQueue | None) -> Problem:
         if state is None or problem.state not in failures.FAILURE_STATES:
             return problem
@@ -277,12 +303,15 @@ class ProblemFinder:
         thresholds: CheckThresholds,
         *,
         pause: AuditEntry | None,
+        ended_pause: EndedPause | None,
         can_ask_consumers: bool,
         has_broken_schedule: bool,
     ) -> list[Problem]:
         """Returns a queue's problems with their causes. ``pause`` is the audit entry of the queue's pause. Failures
         are left out if the queue has a broken schedule, because that problem reports them."""
         queue = state.queue
+        if ended_pause is not None:
+            state = structs.replace(state, resumed=max(0.0, time.time() - ended_pause.ended))
         minutes = self._recent_metrics.minutes(queue)
         problems = []
         basic_problems = queue_state.judge_queue(state, thresholds)
@@ -294,7 +323,7 @@ class ProblemFinder:
             elif problem.state is CheckState.PAUSED:
                 problems.append(queues.explain_pause(problem, state, pause))
             elif problem.state in BACKLOGS:
-                problems.append(queues.explain_backlog(problem, self._broker, state, minutes))
+                problems.append(queues.explain_backlog(problem, self._broker, state, minutes, ended_pause))
             elif not (problem.state is CheckState.FAILING and has_broken_schedule):
                 problems.append(problem)
         kinds = {problem.state for problem in basic_problems}

@@ -60,6 +60,8 @@ from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge_queue, level_without_worker
 from postroom.operate.pauses import describe_pause
 
+from .pauses import EndedPause, describe_pause_as_cause, find_key_resume
+
 SHARED_BOTTLENECKS: Final = frozenset(
     {Bottleneck.CONNECTIONS, Bottleneck.SQLITE, Bottleneck.FAILURES, Bottleneck.NEW_FAILURES, Bottleneck.SLOWER}
 )
@@ -111,9 +113,12 @@ def explain_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None
     return structs.replace(problem, state=CheckState.OLD_PAUSE, what=description)
 
 
-def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
-    """Returns a backlog's problem with its causes, such as a flooding key, slower events, fewer consumers or more
-    arrivals, and a remedy to match. ``minutes`` is the queue's recent past. Raises BrokerError."""
+def explain_backlog(
+    problem: Problem, broker: Broker, state: ListedQueue, minutes: Sequence[Minute], pause: EndedPause | None
+) -> Problem:
+    """Returns a backlog's problem with its causes, such as a pause, a flooding key, slower events, fewer consumers or
+    more arrivals, and a remedy to match. ``minutes`` is the queue's recent past, and ``pause`` its last pause. Raises
+    BrokerError."""
     figures = state.figures_or_empty
     reports = [report for report in state.reports if not report.stopping]
     # On a broker that does not show events, looking at them counts as delivering them.
@@ -133,7 +138,12 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
         reasons.append(describe_occupant(occupant))
         command = shell_command(t"postroom running {occupant.queue}")
         common_traits["occupied_by"] = occupant.queue
-    if causes.usual_rate is not None or not reasons:
+    if causes.flood and (resumed_at := find_key_resume(broker, state.queue, causes.flood.key, causes.since)):
+        reasons[0] = f"One {noun} has most of the waiting jobs."
+        reasons.append(f"The cause is its pause, which ended {describe_duration(time.time() - resumed_at)} ago.")
+    elif pause_reason := describe_pause_as_cause(pause, sample, causes.since):
+        reasons.append(pause_reason)
+    elif causes.usual_rate is not None or not reasons:
         reasons.append(_describe_past_burst(broker, state) or _describe_arrivals(causes, reports))
 
     job_share = _find_flooding_job(reports, sample)

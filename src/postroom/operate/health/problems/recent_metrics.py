@@ -18,6 +18,7 @@ from postroom.base.policy.failures import (
     EndedFlows,
     FailureReport,
     Origin,
+    SuccessRun,
     age_report,
     seconds_since_success,
 )
@@ -70,6 +71,7 @@ class RecentMetrics:
         self._failures: defaultdict[str, dict[Origin, _RecordedFailures]] = defaultdict(dict)
         self._last_success_at: defaultdict[str, float] = defaultdict(float)
         self._succeeded_keys: dict[str, LatestKey] = {}  # Their ages count from the Unix time 0.
+        self._success_runs: dict[str, SuccessRun] = {}  # So do theirs.
         self._flows: defaultdict[str, deque[tuple[float, EndedFlows]]] = defaultdict(
             lambda: deque(maxlen=MIN_FAILURES)
         )
@@ -102,7 +104,7 @@ class RecentMetrics:
     def failures(self, queue: str, live_reports: Sequence[FailureReport]) -> list[FailureReport]:
         """Returns the stored failure reports of the consumers that have sent none of the ``live_reports``. Each is
         adjusted for the time and the successes since it was stored, and left out if no failure remains. A last
-        report has the keys of the stored successes, if they had any."""
+        report has the latest run of the stored successes, and their keys."""
         now = time.time()
         success_age = min(now - self._last_success_at[queue], seconds_since_success(live_reports))
         live_origins = [report.origin for report in live_reports]
@@ -122,8 +124,14 @@ class RecentMetrics:
             )
             if not aged_report.is_clean:
                 reports.append(aged_report)
-        if succeeded_key := self._succeeded_keys.get(queue):
-            reports.append(FailureReport(succeeded_key=succeeded_key.older_by(now)))
+        succeeded_key = self._succeeded_keys.get(queue)
+        run = self._success_runs.get(queue)
+        if succeeded_key or run:
+            reports.append(
+                FailureReport(
+                    succeeded_key=succeeded_key and succeeded_key.older_by(now), successes=run and run.older_by(now)
+                )
+            )
         return reports
 
     def ended_flows(self, queue: str) -> list[EndedFlows]:
@@ -164,6 +172,8 @@ class RecentMetrics:
         for queue, report in record.failures.items():
             if report.consumed is not None and recorded_at - report.consumed > self._last_success_at[queue]:
                 self._last_success_at[queue] = recorded_at - report.consumed
+                if report.successes:
+                    self._success_runs[queue] = report.successes.older_by(-recorded_at)
             recorded_key = report.succeeded_key and report.succeeded_key.older_by(-recorded_at)
             if succeeded_key := merge_keys([self._succeeded_keys.get(queue), recorded_key]):
                 self._succeeded_keys[queue] = succeeded_key

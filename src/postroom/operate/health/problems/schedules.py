@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from msgspec import Struct
 
 from postroom.base.formatting import describe_duration, first_line
-from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.checks import CheckState, Level, are_gone
 from postroom.base.policy.delays import SCHEDULE_LATE
 from postroom.base.policy.error_groups import signature
 from postroom.base.policy.failures import MANY_FAILURES, failures_since_success, sum_recent_attempts
@@ -99,8 +99,7 @@ def _check_declared_schedule(state: ListedQueue, schedule: str, snapshot: Schedu
     queue = state.queue
     reports = state.failures
     figures = state.figures_or_empty
-    # A buried event no longer counts once somebody has dealt with the dead letters.
-    failures = [failure for failure in failures_since_success(reports) if failure.fate != "buried" or figures.dead]
+    failures = [failure for failure in failures_since_success(reports) if not are_gone([failure], state.observation)]
     attempts = sum(failure.attempts for failure in failures)
     if attempts >= MANY_FAILURES:
         latest_failure = failures[0]
