@@ -8,9 +8,6 @@ from postroom.base.databases.origin import application_store
 from postroom.base.system.suites import in_test_environment
 from postroom.base.text.shell import shell_command
 
-lazy from .outbox import VENDORS
-lazy from .results import execute
-
 DEPENDENCY: Final = '("postroom", "0003_results")'
 """The migration after which all tables exist."""
 
@@ -24,9 +21,15 @@ def note_start(using: str, **kwargs: Any) -> None:
 def note_end(using: str, **kwargs: Any) -> None:
     _aliases.discard(using)
     database = connections[using]
-    if database.vendor in VENDORS and not in_test_environment():
-        store = application_store(database.vendor)
-        store.claim(lambda sql: execute(database, sql, (), changes=not sql.startswith("SELECT")), environment=None)
+    if database.vendor not in ("postgresql", "mysql", "sqlite") or in_test_environment():
+        return
+
+    def execute(statement: str) -> list[Any]:
+        with database.cursor() as cursor:
+            cursor.execute(statement)
+            return list(cursor.fetchall()) if cursor.description else []
+
+    application_store(database.vendor).claim(execute, environment=None)
 
 
 def advise_on_missing_table(alias: str) -> str:
