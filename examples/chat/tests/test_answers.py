@@ -95,6 +95,8 @@ def test_a_mail_that_is_delivered_again_posts_once(address, postroom):
         "Call me on 12 May or 13 May at 5, or write to ada@example.com:\n\nIt is urgent.",
         "Of 12, 13 and 14 May I prefer this:",
         "Die Mail ist gesendet.",
+        "My answer is below.",
+        "Inline styles are the problem.",
     ],
 )
 def test_what_people_write_is_not_taken_for_a_quote(address, postroom, text):

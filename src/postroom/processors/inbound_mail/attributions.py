@@ -163,7 +163,9 @@ def _find_short_opening(lines: list[str], last: int, quoted: bool) -> int | None
     texts = [normalize_line(line) for line in lines[first : last + 1]]
     opening, bracket, rest = "\n".join(texts).partition("<")
     *dates, _ = opening.rstrip().split("\n")
-    if not bracket or not all(texts) or re.search(r"\d", rest.partition(">")[2]) or len(_YEAR.findall(opening)) > 1:
+    if not bracket or "@" not in re.split("[<>]", rest, maxsplit=1)[0]:  # The "<" does not begin an address.
+        return None
+    if not all(texts) or re.search(r"\d", rest.partition(">")[2]) or len(_YEAR.findall(opening)) > 1:
         return None
     if dates and not (all(date.endswith(",") for date in dates) and re.search(r"\d:\d\d", dates[-1])):
         return None

@@ -24,10 +24,12 @@ class ElementMark(Enum):
 
 
 class TextLine(NamedTuple):
-    """A line of text, and the mark of the element that contains it."""
+    """A line of text, and the mark of the element that contains it. ``is_colored`` says that somebody has colored a
+    part of it in a mail client's editor."""
 
     text: str
     mark: ElementMark = ElementMark.NONE
+    is_colored: bool = False
 
 
 _PARAGRAPH_TAGS = re.compile("p|h[1-6]|[uo]l")
@@ -39,7 +41,7 @@ _INVISIBLE_TAGS = frozenset(["script", "style", "title", "template", "xml"])
 _TAG = re.compile(r"<(?:(/?)([a-z][a-z0-9:]*+)|[!?/])[^<>]*+(?:>|(?=</(?:body|html)))", re.IGNORECASE)
 _COMMENT = re.compile(r"(?s)<!(?=--).*?(?:--!?>|(?=</style)|\Z)")  # "<!-->" is a comment too
 _ATTRIBUTE = re.compile(
-    r"\b(alt|class|id|href|name|src|start|style|type)\s*=\s*(?:\"([^\"]*)\"|'([^']*)'|([^\s\"'>]+))",
+    r"\b(alt|class|color|id|href|name|src|start|style|type)\s*=\s*(?:\"([^\"]*)\"|'([^']*)'|([^\s\"'>]+))",
     re.IGNORECASE,
 )
 
@@ -51,6 +53,9 @@ own."""
 
 _INDENTED = re.compile(r"(?i)^(?=.*\b40px).*border:\s*(?:none|medium)|^(?: ?margin-\w+: ?0\w{,2};?)+$")
 """Matches the style of a blockquote that a browser's editor uses for indentation, and not for a quote."""
+
+_GRAY = re.compile(r"(?i)|black|white|gr[ae]y|#(\w\w?)\1\1")
+"""Matches the colors of ordinary text. Editors write other colors as ``<font color>``, and templates use styles."""
 
 _EMOJI = re.compile(r"(?=.*[^\x00-\xff])(?:[^\w\s]|\d|_){1,20}")
 """Matches the alt text of an emoji, which Gmail and others send as an image."""
@@ -91,6 +96,8 @@ class _LineBuilder:
         self._marked_depth = 0  # how many elements of that name are open, from it inward
         self._mark = ElementMark.NONE  # the mark of the lines in that element
         self._below_header = False
+        self._is_in_color = False
+        self._is_line_colored = False
         self._link = ""
         self._link_text: list[str] = []
 
@@ -98,6 +105,7 @@ class _LineBuilder:
         """Adds text to the current line, collapsing white space except in ``<pre>``."""
         if self._skipped_tag or not text:
             return
+        self._is_line_colored |= self._is_in_color and not text.isspace()
         if self._pre_depth:
             first, *others = text.split("\n")
             self._line.append(first)
@@ -141,6 +149,8 @@ class _LineBuilder:
             self._line.append(" ")
         elif name == "a":
             self._link, self._link_text = unescape(attributes.get("href", "")), []
+        elif name == "font" and not _GRAY.fullmatch(attributes.get("color", "")):
+            self._is_in_color = True
         if name == "pre":
             self._pre_depth += 1
 
@@ -179,6 +189,8 @@ class _LineBuilder:
             del self._lists[-1:]
         elif name == "pre":
             self._pre_depth = max(0, self._pre_depth - 1)
+        elif name == "font":
+            self._is_in_color = False
         elif name == "a" and self._link:
             self._end_link()
         if name == self._marked_tag:
@@ -217,7 +229,9 @@ class _LineBuilder:
         self._line = []
         line = line.rstrip() if self._pre_depth else re.sub(r" {2,}", " ", line).strip()
         mark = self._current_mark()
-        self.lines.append(TextLine(f"> {line}".rstrip() if mark is ElementMark.QUOTE else line, mark))
+        text = f"> {line}".rstrip() if mark is ElementMark.QUOTE else line
+        self.lines.append(TextLine(text, mark, self._is_line_colored))
+        self._is_line_colored = False
 
 
 def _first_number(attributes: dict[str, str]) -> int:

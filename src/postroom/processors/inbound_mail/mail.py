@@ -67,9 +67,7 @@ def read_mail(mail: MimePart) -> ReceivedMail:
     reader = _PartReader()
     lines, _ = reader.lines(mail)
     whole = "\n".join(line.text for line in lines)
-    lines = [
-        TextLine(text, line.mark) for text, line in zip(whole[:MAX_TEXT_LENGTH].split("\n"), lines, strict=False)
-    ]
+    lines = [line._replace(text=text) for text, line in zip(whole[:MAX_TEXT_LENGTH].split("\n"), lines, strict=False)]
     subject, author = (decode_encoded_words(mail.headers.get(name, "")) for name in ("subject", "from"))
     replying = is_reply(
         subject, has_references="in-reply-to" in mail.headers or "references" in mail.headers, text=whole

@@ -122,7 +122,8 @@ _BELOW_WORDS = (
     r"|(?:im|i|in de|en el|no|nel|w) te(?:xt|kst|st|kście)(?:o|en)?)\b"
 )
 ANSWERS_BELOW = re.compile(
-    rf"{_ANSWER_WORDS}.{{0,50}}{_BELOW_WORDS}|{_BELOW_WORDS}[\w ]{{1,20}}{_ANSWER_WORDS}|^\W*in-?line\b"
+    rf"{_ANSWER_WORDS}.{{0,50}}{_BELOW_WORDS}|{_BELOW_WORDS}[\w ]{{1,20}}{_ANSWER_WORDS}"
+    r"|^\W*in-?line(?: below| please)?(?: ?[^\w\s-]| -|$)"
     rf"|{_SEE_WORDS} (?:{_BELOW_WORDS},? )?(?=[ie][nm]){_BELOW_WORDS}"
     r"|回复如下|[红紅蓝藍赤青]字|インライン|文中に|下に(?:回答|返信|コメント)|아래에 답",
     re.IGNORECASE,

@@ -3,8 +3,9 @@
 Text is removed only if there is evidence that it is an earlier mail, its attribution or a signature. In doubt it
 stays.
 
-Text that the sender has typed into an unmarked quote, as in Outlook, cannot be told from it. It may then appear only
-in ``full_text``, unless a line such as "see my answers below" announces it.
+A marked quote, with ">" or in a blockquote, stays only if it shows that the sender has typed into it. Text that was
+typed into an unmarked one, as in Outlook, cannot be told from it. It may then appear only in ``full_text``, unless a
+line such as "see my answers below" announces it.
 """
 
 import re
@@ -43,7 +44,7 @@ def extract_new_text(lines: list[TextLine], subject: str, sender: str, *, is_rep
     """Returns the lines that the sender has written, without quotes, earlier mails, signatures and boilerplate.
 
     Forwarded mails are kept, and so are quotes unless ``is_reply`` is true. The earlier mail is also kept if the
-    sender has answered inside it, or has written at most a greeting outside it."""
+    sender has answered inside it, or if it is unmarked and the sender has written at most a greeting outside it."""
     lines = _mark_comparisons(_repair_wrapping(lines))
     texts = [line.text for line in lines]
     start, end = _find_earlier_mail(lines, texts, subject)
@@ -59,20 +60,20 @@ def extract_new_text(lines: list[TextLine], subject: str, sender: str, *, is_rep
         [*lines[:start], TextLine(""), *lines[end:]], subject, sender, is_reply=is_reply, is_above_mail=is_above_mail
     )
     own_texts = [line.text for line in written if line.text]
-    # Answers between quoted lines are already in ``written``, so a mere "see below" is no reason to keep a quote.
+    introduction = " ".join(own_texts)[:2000]
     is_unquoted = start < len(lines) and not _is_quoted_below_header(texts[start:end])
-    announcement = POINTS_BELOW if is_unquoted else ANSWERS_BELOW
-    announces_answers = announcement.search(" ".join(own_texts)[:2000]) and (
-        start < len(lines) or _ends_with_quote(lines, sender)
-    )
-    if announces_answers or _has_tagged_answer(texts[start:end], sender):
+    if is_unquoted:
+        has_answers = bool(POINTS_BELOW.search(introduction)) or _has_tagged_answer(texts[start:end], sender)
+    else:  # Answers between quoted lines are already in ``written``.
+        has_answers = bool(ANSWERS_BELOW.search(introduction)) and _is_typed_into_quote(lines, sender)
+    if has_answers:
         return lines  # the answers are inside the earlier mail
     only_greets = (
         len(own_texts) == 1 and GREETING.fullmatch(own_texts[0][:60]) and re.search(",$| .*!$", own_texts[0])
     )
     # If the text still begins with an attribution, the end of that earlier mail is unknown.
     is_cut_in_part = own_texts and find_attribution(own_texts, 0, quoted=False) == (0, "")
-    keeps_all = (not own_texts or only_greets) if start < len(lines) else is_cut_in_part
+    keeps_all = (not own_texts or only_greets) if is_unquoted else is_cut_in_part
     return strip_additions(lines, sender) if keeps_all else written
 
 
@@ -114,13 +115,11 @@ def _is_quoted_below_header(texts: list[str]) -> bool:
     return bool(body) and all(text.startswith(">") for text in body.split("\n") if text)
 
 
-def _ends_with_quote(lines: list[TextLine], sender: str) -> bool:
-    """Returns whether the lines have a quote below which there is at most a signature and boilerplate."""
-    last = max((index for index, line in enumerate(lines) if line.text.startswith(">")), default=None)
-    if last is None:
-        return False
-    below = strip_additions(lines[last + 1 :], sender, is_top=False, is_below_reply=True)
-    return not strip_signature(below, sender)
+def _is_typed_into_quote(lines: list[TextLine], sender: str) -> bool:
+    """Returns whether a quoted line has text that the sender has colored, or tagged with their name."""
+    quoted = [line for line in lines if line.text.startswith(">")]
+    is_colored = any(line.is_colored for line in quoted)
+    return is_colored or _has_tagged_answer([line.text.lstrip("> ") for line in quoted], sender)
 
 
 def _has_tagged_answer(texts: list[str], sender: str) -> bool:

@@ -386,7 +386,10 @@ def test_a_reaction_of_gmail_is_its_emoji() -> None:
 
 
 def test_answers_within_the_quote_are_kept() -> None:
-    quote = '<div class="gmail_attr">On 3/1/22 16:05, Shop wrote:</div><blockquote type="cite">Size? XL</blockquote>'
+    quote = (
+        '<div class="gmail_attr">On 3/1/22 16:05, Shop wrote:</div>'
+        '<blockquote type="cite">Size? <font color="#0000ff">XL</font></blockquote>'
+    )
     assert text(f"<p>See inline{quote}", kind="html").endswith("Size? XL")
     assert text(f"<p>See you{quote}", kind="html") == "See you"
 

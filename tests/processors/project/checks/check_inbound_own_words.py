@@ -416,8 +416,8 @@ def test_short_answers_stay_next_to_a_signature_or_a_header(words: str) -> None:
 
 
 @pytest.mark.parametrize("below", [f"-- \n{SIGNATURE}", "Sent from my iPhone", DISCLAIMER])
-def test_announced_answers_in_a_quote_stay_above_a_signature(below: str) -> None:
-    assert "Large" in text("plain", f"See my answers below.\n\n{WROTE}\n> Which size? Large\n\n{below}")
+def test_announced_and_tagged_answers_in_a_quote_stay_above_a_signature(below: str) -> None:
+    assert "Large" in text("plain", f"See my answers below.\n\n{WROTE}\n> Which size? [Ada] Large\n\n{below}")
 
 
 QUOTING = [program for program, (_, template) in TEMPLATES.items() if re.search(f"(> |cite.>){OLD}", template)]
@@ -430,6 +430,36 @@ def test_pointing_below_does_not_keep_a_quote(words: str) -> None:
         result = text(TEMPLATES[program][0], filled(program, {0: words}))
         assert words in result, program
         assert OLD not in result, program
+
+
+@pytest.mark.parametrize(
+    "words", ["My answer is below.", "Inline styles are the problem.", "See my comments in red.", "Hi Bob,", ""]
+)
+def test_a_quote_in_which_nothing_was_typed_goes(words: str) -> None:
+    for program in QUOTING:
+        result = text(TEMPLATES[program][0], filled(program, {0: words}))
+        assert OLD not in result, program
+        assert result == words or not words, program  # A signature may stay if it is the only text.
+
+
+@pytest.mark.parametrize("words", ["Am 4.1. kam es x < 3", "Am 4.1. kam es <urgent>"])
+def test_a_line_with_a_date_and_a_bracket_stays_above_an_attribution(words: str) -> None:
+    assert text("plain", filled("Gnus, plain", {0: words})) == words
+
+
+@pytest.mark.parametrize("markup", ['style="color: red"', 'color="#000000"', 'color="#888"', 'face="Arial"'])
+def test_the_design_of_a_quoted_mail_is_no_answer(markup: str) -> None:
+    quote = f'<blockquote type="cite"><font {markup}>{OLD}</font></blockquote>'
+    above = f'<div><font color="red">My answer is below.</font></div><div>{html(WROTE)}</div>'
+    assert text("html", above + quote) == "My answer is below."
+
+
+@pytest.mark.parametrize(
+    ("words", "announces"),
+    [("Inline.", True), ("inline", True), ("Inline below, thanks", True), ("Inline styles are the problem.", False)],
+)
+def test_inline_announces_answers_in_an_unmarked_mail_only_on_its_own(words: str, announces: bool) -> None:
+    assert (OLD in text("plain", f"{words}\n\n{HEADER}\n\n{OLD}\n")) == announces
 
 
 def test_a_wish_to_see_something_keeps_no_earlier_mail() -> None:
