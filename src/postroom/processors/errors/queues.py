@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
-from postroom import Queue
+from postroom import Bury, Queue, Retry
 
 
 @dataclass(frozen=True)
@@ -57,6 +57,11 @@ class Report:
     level: str = ""  # such as "error", "warning" or "info"
     queue: str = ""  # that of the failed job; release 0.10 has it only in ``details``
     is_filtered: bool = False  # ``sensitive.mark_sensitive`` has seen the live frames
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether a job has ended itself with ``Bury`` or its last ``Retry``. Only the reason says what happened."""
+        return bool(self.queue and self.exceptions) and self.exceptions[-1].type in (Bury.__name__, Retry.__name__)
 
 
 @dataclass

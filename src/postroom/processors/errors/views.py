@@ -71,6 +71,8 @@ def _hide_messages(user: Any, kinds: list[ErrorKind]) -> None:
             kind.title = "Error"
         elif not report.exceptions:
             kind.title = "Log message"
+        else:  # The stored title may be a job's reason.
+            kind.title = "Failed job" if report.is_given_up else report.exceptions[-1].type
 
 
 def _may_read(user: Any, report: Report | None) -> bool:

@@ -72,7 +72,18 @@ class ErrorWorker(BatchWorker[ErrorOccurrences]):
                 schedule_mail(category)
 
 
-UPDATED_FIELDS = ("message", "place", "count", "first_seen", "last_seen", "resolved", "news", "told", "releases")
+UPDATED_FIELDS = (
+    "title",
+    "message",
+    "place",
+    "count",
+    "first_seen",
+    "last_seen",
+    "resolved",
+    "news",
+    "told",
+    "releases",
+)
 
 
 def _group_by_kind(events: list[ErrorOccurrences]) -> dict[str, list[ErrorOccurrences]]:
@@ -135,8 +146,7 @@ def _evict_kinds(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
 
 def _new_kind(kind: str, event: ErrorOccurrences) -> ErrorKind:
     report = event.report
-    title = report.exceptions[-1].type if report.exceptions else report.message.partition("\n")[0][:200]
-    return ErrorKind(kind=kind, title=title, first_seen=report.at, last_seen=report.at, public=event.public)
+    return ErrorKind(kind=kind, title=_title(report), first_seen=report.at, last_seen=report.at, public=event.public)
 
 
 def _add_occurrences(kind: ErrorKind, events: list[ErrorOccurrences]) -> None:
@@ -149,6 +159,8 @@ def _add_occurrences(kind: ErrorKind, events: list[ErrorOccurrences]) -> None:
         kind.news = "new"
     elif kind.resolved is not None and latest.last > kind.resolved:
         kind.news, kind.resolved = "returned", None
+    if latest.report.is_given_up:  # The reason stands for the message, so it is the latest one too.
+        kind.title = _title(latest.report)
     kind.message, kind.place = _message(latest.report)[:500], _place(latest.report)[:300]
     kind.first_seen = min(kind.first_seen, *(event.report.at for event in events))
     kind.last_seen = max(kind.last_seen, latest.last)
@@ -188,6 +200,14 @@ def _add_samples(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
         ErrorSample.objects.filter(pk__in=old).delete()
 
 
+def _title(report: Report) -> str:
+    """Returns the type of a report's exception, or the first line of a job's reason or of a log message."""
+    if report.exceptions and not report.is_given_up:
+        return report.exceptions[-1].type
+    text = report.exceptions[-1].message if report.exceptions else report.message
+    return text.partition("\n")[0][:200]
+
+
 def _message(report: Report) -> str:
     """Returns the message to show for a report: that of its exception, followed by the root cause if there is one.
     Without an exception, returns the level if it is informational, and otherwise ""."""
@@ -195,6 +215,8 @@ def _message(report: Report) -> str:
         return report.level if report.level in INFO_LEVELS else ""
     first = report.exceptions[0]
     last = report.exceptions[-1]
+    if report.is_given_up and last.message == _title(report):  # The title has the whole reason.
+        return "" if first is last else f"{first.type}: {first.message}"
     if first is last:
         return last.message
     return f"{last.message[:300]} ({first.type}: {first.message})"  # only the cause tells some errors apart

@@ -32,7 +32,7 @@ from ecma426.codec import encode
 from ecma426.model import Mapping
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from postroom import Queue, assign_queue, queue_json_publish
+from postroom import Bury, Queue, Retry, assign_queue, queue_json_publish
 from postroom.errors import NotPublished
 from postroom.processors import publisher
 from postroom.processors.errors import collect, notifications, rate_limit
@@ -212,6 +212,27 @@ def test_messages_that_are_no_errors_are_shown_but_not_mailed(level: Any, keep: 
     collect.collect({"level": "error", "message": "the job begins"})
     keep()
     assert subjects() == ["New error: the job begins"]
+
+
+refunds = Queue("refunds", str)
+
+
+@assign_queue(refunds)
+def refund(reason: str) -> None:
+    if reason == "the bank is closed":
+        raise Retry(reason, after=1, max_attempts=1)
+    raise Bury(reason) from KeyError("card")
+
+
+def test_a_job_that_gives_up_has_its_latest_reason_as_the_title(
+    sdk: Callable[..., None], postroom: Any, keep: Keep
+) -> None:
+    sdk(transport=QueueTransport())
+    for reason in ("the bank is closed", "card 1 was refused", "card 2 was refused"):
+        queue_json_publish(refunds, reason)
+        postroom.drain(raises=False)
+        shown = [(error.title, error.message) for error in keep()]
+    assert shown == [("the bank is closed", ""), ("card 2 was refused", "KeyError: 'card'")]
 
 
 def test_a_failing_worker_is_reported_but_not_the_worker_of_errors(

@@ -48,6 +48,10 @@ def shows_name(client: Client, addresses: list[str]) -> set[bool]:
     [
         (FAILURE, "shop/bills.py in bill"),
         ({"message": f"{NAME} has not paid", "request": {"url": f"/customers/{NAME}/"}}, "Log message"),
+        (
+            {"exception": {"type": "Bury", "value": f"{NAME} is gone"}, "tags": {"queue": "user_activity"}},
+            "Failed job",
+        ),
     ],
 )
 def test_the_details_of_an_error_need_the_permission(
