@@ -1,8 +1,8 @@
 """Runs a worker for all queues, together with the other programs in the settings, and restarts any that exit.
 
 Use it for development and small servers. It also runs a live server if the application needs one. The setting
-``programs`` lists the other programs. They stop together, and one that has not exited 5 seconds after the grace
-period is killed.
+``programs`` lists the other programs. At shutdown they keep running until the worker has finished its running jobs,
+which may need them. Each program then has its own grace period, and is killed 5 seconds after that.
 
 SIGHUP stops them too. Under nohup it reloads the worker instead, and the other programs keep running.
 """

@@ -66,6 +66,41 @@ def test_workers_and_programs_run_together_and_end_together(
     assert wait_for_exit(everybody)
 
 
+SLOW_WORKER = """
+import pathlib, time
+from postroom import assign_queue
+from .queues import Invite, invites
+
+@assign_queue(invites)
+def send(event: Invite) -> None:
+    print("sending")
+    time.sleep(1)
+    pathlib.Path("sent").touch()
+"""
+
+# Ignores SIGTERM, and says whether the job had ended by then.
+STUBBORN = """
+import os, signal, time
+signal.signal(signal.SIGTERM, lambda *_: print("sent before SIGTERM:", os.path.exists("sent")))
+print("listening")
+time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+def test_programs_are_stopped_after_the_running_jobs_and_killed_if_they_stay(
+    local: Project, run: Callable[..., SupervisorProcess]
+) -> None:
+    (local.folder / "shop" / "workers.py").write_text(SLOW_WORKER)
+    running = run("--grace", "4", mails=["python", "-c", STUBBORN])
+    running.until("listening")
+    local.ok("publish", local.invites, '{"email": "ada@example.com", "team": 1}')
+    running.until("sending")
+    assert running.end() == 0
+    assert running.printed().count("sent before SIGTERM") == 1
+    assert "sent before SIGTERM: True" in running.printed()
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., SupervisorProcess]) -> None:

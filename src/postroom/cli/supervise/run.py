@@ -47,7 +47,8 @@ def _programs(app: str, application: Application, worker: list[str], as_json: bo
     json = ["--json"] if as_json else []
     programs = []
     if application.workers:
-        programs.append(Program(WORKERS, python_command("-m", "postroom", *worker, *json), reloads=True))
+        worker_command = python_command("-m", "postroom", *worker, *json)
+        programs.append(Program(WORKERS, worker_command, reloads=True, stops_first=True))
     elif application.outbox:  # A worker would forward it.
         programs.append(Program(RELAY, python_command("-m", "postroom", "relay", "--app", app, *json)))
     if application.live:  # It needs only the settings, so it is not reloaded.

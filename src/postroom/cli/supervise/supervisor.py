@@ -1,4 +1,4 @@
-"""Restarts programs that exit, and stops all of them together."""
+"""Restarts programs that exit, and stops all of them at shutdown, the workers first."""
 
 import asyncio
 import contextlib
@@ -26,15 +26,17 @@ CRASH_LOOP: Final = 5  # this many early exits in a row are reported as a crash 
 
 
 class Program(Struct, frozen=True):
-    """A program to supervise. ``reloads`` is true if it reloads its code on SIGHUP."""
+    """A program to supervise. ``reloads`` is true if it reloads its code on SIGHUP. If ``stops_first`` is true, the
+    other programs keep running at shutdown until it has exited, because its work may need them."""
 
     name: str
     command: list[str]
     reloads: bool = False
+    stops_first: bool = False
 
 
 class Supervisor:
-    """Keeps programs running. At shutdown they get ``grace`` plus ``KILL_AFTER`` seconds before they are killed."""
+    """Keeps programs running. A program is killed ``grace`` plus ``KILL_AFTER`` seconds after its SIGTERM."""
 
     def __init__(self, programs: list[Program], grace: float, output: ProgramOutput) -> None:
         self._programs = programs
@@ -43,6 +45,7 @@ class Supervisor:
         self._running: dict[str, asyncio.subprocess.Process] = {}
         self._starting = asyncio.Lock()  # held while a new process is not in ``_running`` yet
         self._stopping = False
+        self._terminated: set[str] = set()  # the programs that have got their SIGTERM
         self._wake_up = asyncio.Event()  # ends the backoff before a restart
 
     async def run(self) -> None:
@@ -79,10 +82,23 @@ class Supervisor:
             self._stop_at_once()
         self._stopping = True
         self._wake_up.set()
-        for process in self._running.values():
+        self._terminate_next()
+
+    def _terminate_next(self) -> None:
+        """Sends SIGTERM to the programs that stop first, or to the others if none of those is running."""
+        running = [program for program in self._programs if program.name in self._running]
+        first = [program for program in running if program.stops_first]
+        for program in first or running:
+            if program.name in self._terminated:
+                continue
+            self._terminated.add(program.name)
             with contextlib.suppress(ProcessLookupError):
-                process.terminate()
-        asyncio.get_running_loop().call_later(self._grace + KILL_AFTER, self._stop_at_once)
+                self._running[program.name].terminate()
+            asyncio.get_running_loop().call_later(self._grace + KILL_AFTER, self._kill, program)
+
+    def _kill(self, program: Program) -> None:
+        if process := self._running.get(program.name):
+            _kill_group(process.pid)
 
     def _stop_at_once(self) -> None:
         self._stopping = True
@@ -106,6 +122,7 @@ class Supervisor:
             started = time.monotonic()
             ending = await self._run_once(program)
             if self._stopping:
+                self._terminate_next()
                 return
             run_time = time.monotonic() - started
             failures = failures + 1 if run_time < HEALTHY_AFTER else 1
