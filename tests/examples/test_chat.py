@@ -225,6 +225,31 @@ def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[...,
 
 
 @pytest.mark.slow
+def test_a_stop_loses_no_page_view_and_cuts_off_no_mail(start: Callable[..., Run], tmp_path: Path) -> None:
+    options = "--port", str(free_ports(1)[0]), "--keep", str(tmp_path / "data"), "--smtp-delay", "1"
+    run = start(*options)
+    browser = Browser(run.url)
+    browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
+    for _ in range(5):
+        browser.get("/t/babbage/people/")
+    run.end()
+
+    def views() -> int:
+        with contextlib.closing(sqlite3.connect(tmp_path / "data" / "chat.sqlite3", timeout=TIMEOUT)) as database:
+            query = "SELECT count FROM user_activity WHERE page LIKE '%/people/' AND client = 'program'"
+            return sum(count for (count,) in database.execute(query))
+
+    run = start(*options)
+    eventually(lambda: views() == 5, run.output)
+    browser.post("/t/babbage/invite/", addresses=" ".join(f"guest{number}@example.com" for number in range(100)))
+    eventually(lambda: mails_to(browser, "guest"))
+    run.end()
+    mail_lines = re.findall(r"\| email\w* \w{20,} .*", run.output())
+    assert mail_lines
+    assert [line for line in mail_lines if " succeeded in " not in line] == []
+
+
+@pytest.mark.slow
 def test_the_chat_can_be_stopped_while_it_starts(start: Callable[..., Run]) -> None:
     """SIGINT and SIGTERM have the same handler, and other tests send them."""
     run = start("--port", str(free_ports(1)[0]), until="chat-")

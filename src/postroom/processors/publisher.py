@@ -10,12 +10,17 @@ from contextvars import Context
 from typing import ClassVar
 from uuid import uuid4
 
+from django.conf import settings
+
 from postroom import Queue, queue_json_publish
 from postroom.django.toolkit import in_schema, in_test_environment
 from postroom.errors import BrokerError, WrongPayload
 
 log = logging.getLogger("postroom")
 
+DEBUG_PERIOD = 0.05
+"""Seconds between two publishes while Django's DEBUG is on. The development server gets no time to publish at exit,
+because its reloader kills it."""
 EXIT_RETRY_TIMEOUT = 10.0
 """Seconds for which an exiting process keeps trying to publish."""
 EXIT_RETRY_INTERVAL = 0.5
@@ -71,7 +76,8 @@ class BackgroundPublisher[T](ABC):
         ended_at = None
         while ended_at is None or (failing and time.monotonic() < ended_at + EXIT_RETRY_TIMEOUT):
             if ended_at is None:
-                main.join(self.period)
+                is_debug = settings.configured and settings.DEBUG
+                main.join(DEBUG_PERIOD if is_debug and not failing else self.period)
                 if not main.is_alive():
                     ended_at = time.monotonic()
             else:
