@@ -3,11 +3,14 @@
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import batched
 
 from django.core.exceptions import ValidationError
 from django.core.validators import EmailValidator
 
-_NAMED = re.compile(r"<([^<>]*)>\s*\Z")
+_QUOTED_NAME = re.compile(r'"[^"@\r\n]*"|"[^"<\r\n]*"(?= *<)')
+_ENTRY = re.compile(rf"(?:{_QUOTED_NAME.pattern}|[^,;\r\n])+")  # a comma in a quoted name separates nothing
+_IN_BRACKETS = re.compile(r"<([^<>]*)>")
 _valid = EmailValidator()
 
 
@@ -20,7 +23,7 @@ class Addresses:
 
 def read(text: str) -> Addresses:
     """Reads addresses that are separated by white space, commas, semicolons or lines. Accepts names beside them:
-    `Ada Lovelace <ada@example.com>` and `Ada Lovelace ada@example.com`."""
+    `Ada Lovelace <ada@example.com>`, `"Lovelace, Ada" <ada@example.com>` and `Ada Lovelace ada@example.com`."""
     good: dict[str, None] = {}
     bad: dict[str, None] = {}
     repeated = 0
@@ -36,15 +39,22 @@ def read(text: str) -> Addresses:
 
 def _words(text: str) -> Iterator[tuple[str, str]]:
     """Possible addresses in lower case, each with the original text."""
-    for piece in re.split(r"[,;\r\n]+", text):
-        named = _NAMED.search(piece)
-        if named:
-            yield named.group(1).strip().lower(), piece.strip()
-        elif "@" in piece:
-            # The other words are the owner's name.
-            yield from ((word.lower(), word) for word in piece.split() if "@" in word)
-        elif piece.strip():
-            yield piece.strip().lower(), piece.strip()
+    for entry in _ENTRY.findall(text):
+        *named, rest = _IN_BRACKETS.split(entry)
+        for name, in_brackets in batched(named, 2, strict=True):
+            address = in_brackets.strip().lower()
+            before = _with_at_sign(re.sub(r'"[^"]*" *\Z', "", name))
+            yield from ((word.lower(), word) for word in before if word.lower() != address)
+            yield address, f"{name}<{in_brackets}>".strip()
+        bare = _with_at_sign(rest)
+        yield from ((word.lower(), word) for word in bare)
+        if rest.strip() and not named and not bare:
+            yield rest.strip().lower(), rest.strip()
+
+
+def _with_at_sign(text: str) -> list[str]:
+    """The words that are meant as addresses. The others are their owners' names."""
+    return [word for word in text.split() if "@" in word]
 
 
 def _is_address(word: str) -> bool:

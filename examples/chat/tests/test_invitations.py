@@ -27,6 +27,19 @@ def test_addresses_as_people_paste_them():
     assert found.repeated == 1
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        'Al <a@example.org> Bo <b@example.org>\n"Lovelace, Ann" <ann@example.org>',
+        'a@example.org Bo <b@example.org> "Lovelace; Ann" ann@example.org',
+        '<a@example.org><b@example.org>, "Ann, ann@work.example" <ann@example.org> (new)',
+        'Al 5" <a@example.org>, b@example.org <b@example.org>, "Ann" <ann@example.org>',
+    ],
+)
+def test_every_address_is_found_beside_names(text):
+    assert addresses.read(text) == addresses.Addresses(["a@example.org", "b@example.org", "ann@example.org"], [], 0)
+
+
 @pytest.mark.medium
 def test_bad_ones_stay_to_be_mended(as_ada, team, mailoutbox, postroom):
     answer = as_ada.post(INVITE, {"addresses": "bob@example.com\nada@example.com\nnobody<b>\nbob@example.com"})
