@@ -144,7 +144,7 @@ def test_a_draft_is_not_sent_as_the_next_user(start: Callable[..., Run], browser
     with ada.expect_response(lambda response: "postroom-live-token" in response.url and response.ok, timeout=60_000):
         sign_in_on(other_tab, run.url, "grace@example.com")
     ada.press("#text", "Enter")
-    expect(ada.locator(".offline")).to_contain_text("Ada Lovelace is signed out.")
+    expect(ada.get_by_text("Ada Lovelace is signed out.")).to_be_visible()
     expect(ada.locator("#text")).to_have_value("a draft")
 
     # Ordinary forms are refused too, because a sign-in changes the CSRF token.

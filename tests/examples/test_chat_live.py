@@ -13,7 +13,7 @@ from postroom.brokers.connect import connect
 from testbed.push_services import PushServices
 from testbed.rabbit import free_ports
 from testbed.waiting import TIMEOUT, eventually
-from tests.examples.browsing import say, sign_in
+from tests.examples.browsing import say, sign_in, sign_in_on
 from tests.examples.conftest import Run
 
 expect.set_options(timeout=TIMEOUT * 1000)
@@ -196,9 +196,21 @@ def test_errors_of_pages_workers_and_browsers_are_listed(chat: Run, browser: Bro
     page = sign_in(browser, url, "demo@example.com")
     page.evaluate("setTimeout(() => oops())")
     page.evaluate("() => { Promise.reject(new TypeError('a broken promise')) }")
+    with page.expect_response(lambda response: "out of tea" in (response.request.post_data or "")):
+        page.evaluate("() => { Promise.reject({ status: 418, message: 'out of tea' }) }")
     page.goto(f"{url}mistake/")
-    messages = ("oops is not defined", "a broken promise", "this page does not exist yet", "13 is one too many")
+    invite(page, chat, "bounce@example.com")
+    messages = (
+        "oops is not defined",
+        "a broken promise",
+        '{"status":418,"message":"out of tea"}',
+        "this page does not exist yet",
+        "13 is one too many",
+        "the mail server refused it",
+    )
     eventually(lambda: page.goto(f"{url}errors/") and all(each in page.inner_text("main") for each in messages))
+    expect(page.get_by_role("link", name="the mail server refused it")).to_be_visible()
+    page.context.close()
 
 
 def test_the_chat_works_without_javascript(chat: Run, browser: Browser) -> None:
@@ -316,3 +328,56 @@ def test_the_demo_user_enqueues_a_job_and_runs_it_again(chat: Run, browser: Brow
     expect(page.get_by_role("link", name="Run again")).to_be_visible()
     assert first not in page.url
     page.context.close()
+
+
+def change_user(page: Page, chat: Run, email: str) -> None:
+    page.goto(f"{chat.url}notifications/")
+    page.get_by_role("button", name="Sign out").click()
+    page.wait_for_url(chat.url)
+    sign_in_on(page, chat.url, email)
+
+
+def test_a_tab_works_as_before_after_its_user_has_signed_in_again(chat: Run, browser: Browser) -> None:
+    first = sign_in(browser, chat.url, "ada@example.com")
+    first.fill("#text", "a draft, which keeps the page from reloading")
+    second = first.context.new_page()
+    change_user(second, chat, "ada@example.com")
+    second.goto("about:blank")
+    first.evaluate("dispatchEvent(new Event('online'))")  # It reconnects without the rest of its backoff.
+    grace = sign_in(browser, chat.url, "grace@example.com")
+    with first.expect_response("**/seen/*/") as seen:
+        say(grace, "welcome back")
+    assert seen.value.status == 204
+
+    change_user(second, chat, "ada@example.com")
+    first.get_by_role("button", name="Sign out").click()
+    expect(first.get_by_role("link", name="Sign up").first).to_be_visible()
+    for page in (first, grace):
+        page.context.close()
+
+
+def test_a_form_is_not_sent_as_the_next_user(chat: Run, browser: Browser) -> None:
+    first = sign_in(browser, chat.url, "ada@example.com")
+    first.goto(f"{chat.url}teams/new/")
+    first.fill("[name=name]", "Ada's own")
+    change_user(first.context.new_page(), chat, "grace@example.com")
+    with first.expect_response(lambda response: response.request.method == "POST") as sent:
+        first.click("main button")
+    assert sent.value.status == 403
+    first.context.close()
+
+
+def test_the_result_of_a_form_asks_for_a_reload_when_it_is_out_of_date(chat: Run, browser: Browser) -> None:
+    first = sign_in(browser, chat.url, "demo@example.com")
+    invite(first, chat, "stale@example.com")
+    second = first.context.new_page()
+    change_user(second, chat, "grace@example.com")
+    expect(first.get_by_text("This page is out of date.")).to_be_visible()
+    change_user(second, chat, "demo@example.com")
+    expect(first.get_by_text("Not connected.")).to_be_hidden()
+    with first.expect_request(first.url) as reload:
+        first.get_by_role("link", name="Reload it").click()
+    assert reload.value.method == "GET"
+    expect(first.locator(".result")).to_have_count(0)
+    expect(first.locator(".offline")).to_be_hidden()
+    first.context.close()

@@ -1,6 +1,7 @@
 // Shows what happens without a reload. Everything here works without it too: forms are sent, and pages show the rest.
 
 import { close } from "/push/push.js";
+import { renewTokens } from "./forms.js";
 
 const log = document.querySelector(".log");
 const channel = Number(log?.dataset.channel);
@@ -55,7 +56,7 @@ document.addEventListener("live:state", ({ detail }) => {
   signedOut = detail === "logged out";
   clearTimeout(late); // going to another page is no reason to alarm anybody
   const banner = document.querySelector(".offline");
-  banner.textContent = signedOut ? banner.dataset.signedOut : banner.dataset.offline;
+  for (const text of banner.children) text.hidden = text.dataset.state !== detail;
   if (connected) banner.hidden = true;
   else late = setTimeout(() => (banner.hidden = false), 2000);
 });
@@ -143,11 +144,11 @@ async function replaceOutdated() {
   if (last) seen(Number(last.id.slice(1)));
 }
 
-const post = (path) =>
-  fetch(composer.action + path, {
-    method: "POST",
-    headers: { "X-CSRFToken": composer.csrfmiddlewaretoken.value },
-  }).catch(() => {}); // the next one will do
+async function post(path) {
+  await renewTokens();
+  const headers = { "X-CSRFToken": composer.csrfmiddlewaretoken.value };
+  await fetch(composer.action + path, { method: "POST", headers }).catch(() => {}); // the next one will do
+}
 
 // A message is read when it is on the screen and somebody is there. Otherwise they get a notification.
 const HERE = 120_000; // ms after the last movement

@@ -228,4 +228,5 @@ def _team(request: HttpRequest, slug: str) -> Team:
 
 def _around(request: HttpRequest, team: Team, here: str = "") -> dict[str, Any]:
     """What the frame of every page of a team shows."""
-    return {"team": team, "channels": with_unread(team, request.user), "here": here}
+    other_teams = request.user.teams.exclude(pk=team.pk).order_by("name")
+    return {"team": team, "other_teams": other_teams, "channels": with_unread(team, request.user), "here": here}

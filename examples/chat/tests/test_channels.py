@@ -6,7 +6,7 @@ import pytest
 from django.utils import timezone
 
 from teams.conversation import grouped, mentioned, say
-from teams.models import Message, Team
+from teams.models import Membership, Message, Team
 
 
 def test_a_team_is_started(client, make_user):
@@ -15,6 +15,14 @@ def test_a_team_is_started(client, make_user):
     assert client.post("/teams/new/", {"name": "Babbage & Co"}).url == "/t/babbage-co-2/c/general/"
     assert client.post("/teams/new/", {"name": "機関"}).url == "/t/team/c/general/"
     assert b"Babbage &amp; Co" in client.get("/", follow=True).content
+
+
+def test_the_sidebar_links_to_the_other_teams_of_the_user(as_ada, ada):
+    Team.objects.create(name="Strangers", slug="strangers")
+    Membership.objects.create(team=Team.objects.create(name="Poets", slug="poets"), user=ada)
+    page = as_ada.get("/t/babbage/c/general/").text
+    assert 'href="/t/poets/">Switch to Poets</a>' in page
+    assert page.count("Switch to") == 1
 
 
 def test_messages_are_posted_and_escaped(as_ada, team):
