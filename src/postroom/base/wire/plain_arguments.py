@@ -9,6 +9,7 @@ from postroom.base.system.annotations import UNREADABLE, signature, type_hint
 from postroom.errors import DeclarationError
 
 from .codec import BadBody, Codec, to_json
+from .decimals import FINITE_NUMBER, has_typed_nan
 from .decodable import find_decoding_problem
 from .plain_words import in_plain_words
 
@@ -22,9 +23,12 @@ def find_wrong_argument(function: Callable[..., Any], arguments: Mapping[str, An
         if codec is None or value is parameters[name].default:  # A default of None is often not annotated.
             continue
         try:
-            codec.decode(to_json(value))
+            body = to_json(value)
+            codec.decode(body)
         except BadBody as error:
             return in_plain_words(str(error), name)
+        if has_typed_nan(value, codec, body):
+            return f"{name} must be {FINITE_NUMBER}"
     return ""
 
 

@@ -14,6 +14,7 @@ from postroom.base.system import time_of_day
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse, to_json
+from postroom.base.wire.decimals import FINITE_NUMBER, has_typed_nan
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import (
     MAX_DELAY,
@@ -189,10 +190,18 @@ def content_of_json(route: Route[Any], data: Any, original: Headers | None = Non
         if not isinstance(cause, BadBody):
             raise
         raise WrongPayload(str(error).replace(str(cause), in_plain_words(str(cause)))) from cause
+    if original is None:  # Otherwise code may have sent the value.
+        refuse_nan_decimal(route, data, content)
     for payload_type, check in typed_payload_checks.items():
         if route.payload is payload_type:
             check(route.codec.decode(content.body))
     return content
+
+
+def refuse_nan_decimal(route: Route[Any], data: Any, content: Content) -> None:
+    """Raises WrongPayload if somebody has typed NaN or infinity for a ``Decimal``."""
+    if has_typed_nan(data, route.codec, content.body):
+        raise WrongPayload(f"each Decimal in the payload for queue {route.name!r} must be {FINITE_NUMBER}")
 
 
 def content_of_stored(route: Route[Any], payload: Any, headers: Headers, *, version: int | None = None) -> Content:

@@ -4,6 +4,7 @@ import inspect
 import re
 from contextlib import suppress
 from datetime import datetime, time
+from decimal import Decimal
 from enum import Enum, Flag
 from types import NoneType
 from typing import Any, Final, Literal, get_args, get_origin
@@ -13,6 +14,7 @@ import msgspec
 from postroom.base.system.annotations import UNREADABLE, signature, type_hint, union_members
 from postroom.base.text.printable import json_escaped
 from postroom.base.wire.codec import BadBody, Codec, parse_exactly, to_json
+from postroom.base.wire.decimals import FINITE_NUMBER, has_typed_nan
 from postroom.base.wire.plain_arguments import find_wrong_argument
 from postroom.base.wire.plain_words import in_plain_words
 from postroom.base.wire.pydantic_types import arguments_type
@@ -30,6 +32,9 @@ _CONTAINERS: Final[dict[int, type]] = {inspect.Parameter.VAR_POSITIONAL: list, i
 _NAMED_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
+
+_NUMBER: Final = re.compile(r"(?:\+|(-))?(?=\.?\d)0*(\d*)(?:\.(\d*))?([eE][+-]?\d+)?", re.ASCII)
+"""A number as people write it, such as ``.5``, ``5.`` or ``+05``, none of which is JSON."""
 
 
 class ArgumentField:
@@ -56,6 +61,7 @@ class ArgumentField:
         self.is_secret = any(map(is_secret_type, members))
         self._takes_none = NoneType in members or parameter.default is None
         self._takes_only_text = all(map(_is_text, self._types))
+        self._takes_only_numbers = all(member in (int, float, Decimal) for member in self._types)
 
     def parse(self, text: str) -> Any:
         """Returns the JSON data for what was typed. Raises WrongPayload."""
@@ -67,6 +73,8 @@ class ArgumentField:
         if self.is_secret and self._takes_only_text:
             return text
         text = text.strip()
+        if self._takes_only_numbers and (number := _NUMBER.fullmatch(text)):
+            text = _to_json_number(number)
         try:
             value = parse_exactly(text.encode())
         except BadBody:
@@ -125,6 +133,12 @@ class ArgumentField:
         if self._takes_only_text and not self._choices:
             return f'the argument {self.name} is missing. For an empty string, type ""'
         return f"the argument {self.name} is missing"
+
+
+def _to_json_number(number: re.Match[str]) -> str:
+    sign, whole, fraction, exponent = number.groups("")
+    point = "." if fraction else ""
+    return f"{sign}{whole or 0}{point}{fraction}{exponent}"
 
 
 def _find_choices(members: list[Any]) -> list[Any]:
@@ -191,9 +205,14 @@ class JobSignature:
         for name in arguments.keys() - {self._find_keywords_name()}:
             annotation = type_hint(self._definition.function, name, include_extras=True)
             try:
-                Codec(arguments_type(name, {name: annotation})).decode(to_json({name: arguments[name]}))
+                codec: Codec[Any] = Codec(arguments_type(name, {name: annotation}))
+                body = to_json({name: arguments[name]})
+                codec.decode(body)
             except BadBody as error:
                 problems[name] = in_plain_words(str(error))
+            else:
+                if has_typed_nan(arguments[name], codec, body):
+                    problems[name] = f"{name} must be {FINITE_NUMBER}"
         return problems
 
     def to_payload(self, arguments: dict[str, Any]) -> Any:

@@ -6,6 +6,7 @@ import re
 import time
 from datetime import date, datetime
 from datetime import time as time_of_day
+from decimal import Decimal
 from html import unescape
 from typing import Annotated, Any
 from uuid import UUID
@@ -482,3 +483,34 @@ def test_the_command_refuses_in_plain_words_and_warns_for_a_task(postroom, closi
         assert len(postroom.published(closing)) == 2
         output = caplog.text
     assert "really must be true or false" in output
+
+
+@pytest.fixture
+def discount():
+    @job("discount")
+    def discount(
+        share: float, price: Decimal, extras: list[Decimal] | None = None, cap: Decimal = Decimal("Inf")
+    ): ...
+
+    return "/queues/enqueue/discount/"
+
+
+@pytest.mark.parametrize(("text", "number"), [(".5", 0.5), ("-.5", -0.5), ("5.", 5), ("+007.25", 7.25), ("0", 0)])
+def test_a_number_is_typed_as_people_write_it(postroom, root, discount, text, number):
+    assert submit(root, discount, share=text, price=text).status_code == 302
+    (payload,) = postroom.published("discount")
+    assert payload["share"] == float(payload["price"]) == number
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("price", "NaN"), ("price", "-Infinity"), ("price", "snan"), ("extras", ["1", "NaN"])]
+)
+def test_a_typed_decimal_must_be_finite(postroom, root, discount, capsys, name, value):
+    text = value if isinstance(value, str) else json.dumps(value)
+    response = submit(root, discount, **{"share": "1", "price": "1", name: text})
+    assert response.status_code == 400
+    assert f"{name} must be a finite number" in response.content.decode()
+    with pytest.raises(SystemExit):
+        call_command("postroom", "publish", "discount", json.dumps({"share": 1, "price": "1", name: value}))
+    assert "must be a finite number" in capsys.readouterr().err
+    assert not postroom.published("discount")
