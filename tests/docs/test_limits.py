@@ -71,6 +71,7 @@ def expected() -> dict[str, list[float]]:
         "values of": of("core.history.attempt", "MAX_VALUES", "MAX_VALUE_LENGTH"),
         "jobs that one search": of("cli.search", "MAX_SELECTED")
         + of("django.dashboard.search_actions", "MAX_SELECTED"),
+        "dropped dead letters": of("core.queues.deleted_events", "MAX_REPORTED"),
         "deleted jobs": of("core.queues.deleted_events", "MAX_REPORTED")
         + of("core.queues.deleted_events", "MAX_REPORTED_BYTES", unit=MB),
         "a reason": of("operate.events.audit", "MAX_TEXT_LENGTH"),

@@ -33,18 +33,19 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.letter import Letter
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.operate.events.dead import (
     LetterChooser,
+    apply_to_dead_letters,
     choose_dead_letters,
     dead_letter_details,
-    drop_dead_letters,
     find_dead_letters,
     group_dead_letters,
     list_dead_letters,
     pin_dead_letters,
     queues_with_dead_letters,
-    requeue_dead_letters,
 )
+from postroom.operate.events.obstacles import describe_pause_of
 from postroom.operate.events.time_range import TimeRange
 
 from .app_and_broker import broker_for
@@ -257,7 +258,7 @@ def _format_letter(message: Message) -> str:
 
 def _requeue_or_drop(broker: Broker, args: Any, time_range: TimeRange) -> int:
     drops = args.action == "drop"
-    move = drop_dead_letters if drops else requeue_dead_letters
+    action = SweepAction.DROP if drops else SweepAction.REQUEUE
     verb = "dropped" if drops else "requeued"
     scope = args.name or "all queues"
     queues = queues_with_dead_letters(broker) if args.name is None else [args.name]
@@ -274,10 +275,14 @@ def _requeue_or_drop(broker: Broker, args: Any, time_range: TimeRange) -> int:
             show("nothing was dropped", file=sys.stderr)
             return 1
     with ProgressCounter("dead letters") as progress:
-        moved = move(broker, queues, choose, progress)
-    description = time_range.describe(f"{verb} {pluralize(moved, 'dead letter')} of {scope}")
+        changed = apply_to_dead_letters(broker, queues, choose, action, progress)
+    moved = changed.count
+    description = f"{verb} {changed.describe('dead letter', time_range.describe(scope))}"
     record(broker, args, args.action, args.name or "", description)
     show(f"{pluralize(moved, 'dead letter')} of {scope} {verb}")
+    if moved and not drops:
+        for pause in dict.fromkeys(filter(None, (describe_pause_of(broker, queue) for queue in queues))):
+            show(safe(pause), file=sys.stderr)
     if not moved and drops and args.payload is not None:
         show(f"{args.payload!r} must be a whole value of the payload, not a part of one", file=sys.stderr)
     return 0

@@ -19,7 +19,6 @@ from postroom.base.formatting import (
     format_time,
     payload_fields,
 )
-from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.text.shell import shell_command
 from postroom.base.wire.message import Message
@@ -42,6 +41,7 @@ from postroom.operate.queue_names import known_queues
 from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .input import positive
+from .keys import show_pause
 from .output import TENANT, section, table
 
 LABELS = {"dead": "reason", "waiting": "waits for", "running": "now", "sleeping": "sleeps"}
@@ -74,7 +74,8 @@ def run(args: Any) -> None:
         refuse_unless_found(broker, args.name, args.id, NO_TENANT)
         rewind_to_step(broker, args.name, args.id, args.rewind)
         record(broker, args, "rewind", args.name, f"rewound {args.id} of {args.name} to step {args.rewind}")
-        return show(f"{safe(args.id)} runs again from step {safe(args.rewind)}")
+        show(f"{safe(args.id)} runs again from step {safe(args.rewind)}")
+        return show_pause(broker, args.name)
     if args.name is None:
         return _show_counts(broker, args)
     return _list(broker, args) if args.id is None else _show(broker, args)
@@ -130,7 +131,7 @@ def _show(broker: Broker, args: Any) -> None:
     lines = [f"id         {safe(flow.id)}"]
     if flow.tenant:
         lines.append(f"tenant     {safe(flow.tenant)}")
-    lines.append(f"state      {word(flow.state)}{since}")
+    lines.append(f"state      {details.verdict}{since}")
     if situation := details.situation:
         label = "now" if situation == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
         lines.append(f"{label:9}  {situation}")
@@ -174,5 +175,6 @@ def _fields(details: FlowDetails) -> dict[str, Any]:
 def _row(step: FlowStep, indent: str = "") -> list[str]:
     ended = UNKNOWN if step.state in ("begun", "cancelled") else format_time(step.at)
     duration = f"took {format_precise_duration(step.timing.seconds)}" if step.timing else ""
-    outcome = "; ".join(filter(None, (duration, step.outcome, step.slowest_summary)))
+    verdict = step.verdict if step.untaken_notification else ""
+    outcome = "; ".join(filter(None, (verdict, duration, step.outcome, step.slowest_summary)))
     return [indent + safe(step.name), ended, ": ".join(filter(None, (safe(step.function), outcome)))]

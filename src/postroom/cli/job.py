@@ -123,8 +123,8 @@ def _format_story(story: EventStory) -> str:
     lines += section("payload", payload)
     lines += section("result", format_payload(story.result, indent=2) if story.result else "")
     lines += section("end of the output" if story.output.is_partial else "output", safe_lines(story.output.text))
-    for attempt in story.listed_attempts:
-        lines += _format_attempt(attempt)
+    for name, attempt in story.named_attempts:
+        lines += _format_attempt(name, attempt)
     lines += section("log of the running attempt", safe_lines("\n".join(map(_format_line, story.running_log))))
     if story.held and story.held.execution:
         lines += section("where its code is", safe_lines(dedent(story.held.execution.stack)))
@@ -146,14 +146,14 @@ def _describe_execution(held: HeldEventReport | None) -> dict[str, str]:
     return facts
 
 
-def _format_attempt(attempt: RecordedAttempt) -> list[str]:
+def _format_attempt(name: str, attempt: RecordedAttempt) -> list[str]:
     release = f", release {attempt.release}" if attempt.release else ""
     is_suspension = attempt.outcome == "consumed" and attempt.step and role_of(attempt.queue) is not QueueRole.STEPS
     outcome = "suspended" if is_suspension else word(attempt.outcome)
     if attempt.step:
         outcome += f" at step {attempt.step}"
     when = f"{format_time(attempt.started)}, {format_duration(attempt.seconds)}"
-    head = f"attempt {attempt.attempt}: {outcome}, {when} on {attempt.host}{release}"
+    head = f"{name}: {outcome}, {when} on {attempt.host}{release}"
     output = safe_lines(
         "\n".join([*map(_format_line, attempt.log), attempt.traceback or attempt.error or attempt.reply])
     )

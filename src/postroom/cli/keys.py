@@ -1,6 +1,7 @@
 """Changes a key for ``limits``, ``pause`` and ``resume``, and says what still keeps jobs from starting."""
 
 import math
+import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -9,6 +10,7 @@ from postroom.base.text.printable import safe, show
 from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.operate import limits
+lazy from postroom.operate.events.obstacles import describe_pause_of
 
 from .audit_entries import record
 from .verbs import typed
@@ -28,6 +30,12 @@ def change_and_record(broker: Broker, args: Any, values: Mapping[Setting, object
 
 def resume_command(queue: str, key: str) -> str:
     return typed(shell_command(t"postroom resume {queue} --key {key}"))
+
+
+def show_pause(broker: Broker, queue: str) -> None:
+    """Warns if the jobs that a command has made due wait for a resume."""
+    if pause := describe_pause_of(broker, queue):
+        show(safe(pause), file=sys.stderr)
 
 
 def show_closures(broker: Broker, queue: str) -> None:

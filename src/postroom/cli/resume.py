@@ -4,6 +4,7 @@ Paused and held keys stay so until you name them with ``--key``, and so does a q
 its group. The job that has asked for a hold keeps its own delay, which ``postroom retry`` ends.
 """
 
+import sys
 from typing import Any
 
 from postroom.base.policy.controls import Setting
@@ -21,6 +22,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     from postroom.operate import pauses  # --help does without
+    from postroom.operate.events.obstacles import describe_missing_workers
     from postroom.operate.queue_names import known_queues
 
     from .keys import change_and_record, show_closures
@@ -43,5 +45,7 @@ def run(args: Any) -> None:
             show(safe(f"the whole queue {queue} is still paused; to resume: {resume_queue_command(queue)}"))
         if not args.all:
             show_closures(broker, queue)
+    if args.all and (warning := describe_missing_workers(broker)):
+        show(safe(warning), file=sys.stderr)
     if broker.is_paused(ALL_QUEUES):
         show(f"everything is still paused, so no job starts; to resume: {resume_queue_command(ALL_QUEUES)}")

@@ -26,7 +26,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Makes the events due, and returns exit status 1 if any of them is not delayed."""
-    from .keys import show_closures  # --help does without
+    from .keys import show_closures, show_pause  # --help does without
 
     if args.all == bool(args.ids):
         raise UsageError("which jobs? postroom retry takes ids or --all")
@@ -39,10 +39,12 @@ def run(args: Any) -> int:
             return due
 
         status = for_each_id(args, broker, make_due, "is due", "is neither retrying nor scheduled")
+        show_pause(broker, args.name)
         show_closures(broker, args.name)
         return status
     number = retry_failed_events(broker, args.name)
     record(broker, args, "retry", args.name, f"made {pluralize(number, 'job')} of {args.name} due")
     show(f"{pluralize(number, 'job')} of {args.name} {'is' if number == 1 else 'are'} due")
+    show_pause(broker, args.name)
     show_closures(broker, args.name)
     return 0

@@ -11,12 +11,15 @@ from postroom.base.formatting import first_line, format_time
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.core.runtime.extension import PlannedSchedule
-from postroom.operate.health.schedule_list import is_overdue, list_schedules, run_schedule_now
+from postroom.operate.health.schedule_list import is_overdue, list_schedules, run_schedule_now, search_schedules
 
 from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
+from .keys import show_pause
 from .output import table
+
+MAX_CANDIDATES = 200  # schedules whose names contain that of the one that was run
 
 
 def add_arguments(parser: Any) -> None:
@@ -36,6 +39,9 @@ def run(args: Any) -> None:
         event = run_schedule_now(args.name)
         record(broker, args, "run", "", f"run the schedule {args.name}, as {event}")
         show(event)
+        plans, _ = search_schedules(broker, args.name, MAX_CANDIDATES)
+        for queue in {plan.queue for plan in plans if (plan.name or plan.queue) == args.name}:
+            show_pause(broker, queue)
         return
     if args.name is not None:
         raise UsageError("schedule list takes no name")

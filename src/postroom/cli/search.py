@@ -23,7 +23,7 @@ from postroom.base.formatting import (
     truncate,
     with_name,
 )
-from postroom.base.policy.error_groups import extract_exception, prefix_with_step
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step, without_bury_prefix
 from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.mail import RECIPIENT
@@ -41,6 +41,7 @@ from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import add_seconds, confirmed, positive
+from .keys import show_pause
 from .output import TENANT, table
 from .time_options import add_time_range, announce_time_range
 
@@ -137,7 +138,7 @@ def hit_fields(hit: SearchHit) -> dict[str, Any]:
 
 
 def _row(hit: SearchHit) -> list[str]:
-    exception = prefix_with_step(hit.step, extract_exception(hit.error)) if hit.error else ""
+    exception = prefix_with_step(hit.step, without_bury_prefix(extract_exception(hit.error))) if hit.error else ""
     error = truncate(first_line(exception), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
     content = truncate(fields, MAX_PAYLOAD_LENGTH) or UNKNOWN
@@ -191,14 +192,17 @@ def _preview_and_apply(broker: Broker, query: SearchQuery, args: Any) -> int:
     for queue, marks in selection.marks.items():
         scope = query.time_range.describe(queue)
         try:
-            number = apply_action(broker, args.action, queue, marks)
+            changed = apply_action(broker, args.action, queue, marks)
         except PostroomError, KeyboardInterrupt:  # some events may have been changed
             record(broker, args, args.action, queue, f"{verb} jobs of {scope}, but not all")
             raise
-        record(broker, args, args.action, queue, f"{verb} {pluralize(number, 'job')} of {scope}")
+        record(broker, args, args.action, queue, f"{verb} {changed.describe('job', scope)}")
+        number = changed.count
         skipped_note = f"; {len(marks) - number:,} had started or changed meanwhile" if number < len(marks) else ""
         show(
             f"{pluralize(number, 'job')} of {queue} {verb}{skipped_note}",
             file=sys.stderr if args.json else sys.stdout,
         )
+        if args.action == "retry" and number:
+            show_pause(broker, queue)
     return 0

@@ -19,5 +19,7 @@ def test_a_pause_of_all_queues_shows_what_runs_and_is_seen_until_it_ends(stage, 
     expect(page.locator("#idle")).to_have_count(0)
     page.goto(dashboard.url)
     expect(page.locator("#pause-of-all")).to_contain_text("a migration", timeout=TIMEOUT * 1000)
+    page.get_by_role("link", name="Resume all").wait_for()
     stage.broker.resume(ALL_QUEUES)
     page.locator("#pause-of-all").wait_for(state="hidden")
+    page.get_by_role("link", name="Pause all").wait_for()

@@ -120,7 +120,7 @@ def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broke
     before = arrive()
     selection = actions.select_events(broker, action, SearchQuery("7"), 9, TIMEOUT, 99)
     later = arrive()
-    assert actions.apply_action(broker, action, "orders", selection.marks["orders"]) == selection.total
+    assert actions.apply_action(broker, action, "orders", selection.marks["orders"]).count == selection.total
     expected = {
         "retry": ["ready", "ready", "delayed", "ready"],  # not the one that was published with a delay
         "cancel": ["dead", None, None, None],

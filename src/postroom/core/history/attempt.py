@@ -58,7 +58,7 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     ``final`` is the ``Outcome`` of an event that counts as ``dropped`` because it was cancelled or replaced, or
     because it was a request that failed, and of a job that a flow has given up. Whoever cancels a waiting event
     records that as such an attempt. The requeue of a dead letter is recorded as a ``retried`` attempt without a
-    duration and a ``pid``.
+    duration and a ``pid``, and its drop as such a ``dropped`` one.
 
     ``reply`` is the mail server's answer to an attempt to send a mail.
 
@@ -117,6 +117,16 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
         return self.outcome == "retried" and self.seconds is None and not self.pid
 
     @property
+    def is_letter_drop(self) -> bool:
+        """Whether this only records that the event's dead letter was dropped."""
+        return self.final == Outcome.DROPPED and self.seconds is None and not self.pid
+
+    @property
+    def is_about_letter(self) -> bool:
+        """Whether this only records what an operator has done with the event's dead letter."""
+        return self.is_requeue or self.is_letter_drop
+
+    @property
     def started(self) -> float:
         return self.ended - (self.seconds or 0.0)
 
@@ -134,18 +144,18 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
 
 def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
     """Returns the one of an event's attempts, given newest first, that says how the event stands. That is the latest,
-    except that neither a dropped duplicate nor a presumed cancellation undoes an earlier ending, and that a requeue
-    undoes only a failure."""
+    except that neither a dropped duplicate nor a presumed cancellation undoes an earlier ending, and that the requeue
+    or the drop of a dead letter undoes only a failure."""
     witnessed = [attempt for attempt in attempts if not attempt.is_presumed]
-    if len(witnessed) > 1 and witnessed[0].is_requeue and not witnessed[1].has_failed:
-        del witnessed[0]  # The requeue's clock was ahead of the consumer's.
+    if len(witnessed) > 1 and witnessed[0].is_about_letter and not witnessed[1].has_failed:
+        del witnessed[0]  # The operator's clock was ahead of the consumer's, or the letter was an earlier event's.
     if not witnessed or witnessed[0].final_outcome is None:
         for attempt in attempts:
             if attempt.is_presumed:
                 return attempt
         return witnessed[0] if witnessed else None
     latest = witnessed[0]
-    if latest.final_outcome is Outcome.DROPPED and not latest.ending:
+    if latest.final_outcome is Outcome.DROPPED and not latest.ending and not latest.is_letter_drop:
         for attempt in witnessed:
             if attempt.final_outcome is Outcome.SUCCEEDED and attempt.published == latest.published:
                 return attempt

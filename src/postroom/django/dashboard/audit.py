@@ -6,7 +6,9 @@ from typing import Final
 from django.http import HttpRequest, HttpResponse
 
 from postroom.base.formatting import describe_duration
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.operate.events.audit import audit_entries, audit_retention
+from postroom.operate.queue_names import known_queues
 
 from .monitor import get_monitor
 from .page import may_see_payloads, page, render_page
@@ -30,6 +32,8 @@ def audit_log(request: HttpRequest) -> HttpResponse:
         "entries": entries[:PAGE_SIZE],
         "readable_queues": {name for name in queues_with_keys if may_see_payloads(request.user, name)},
         "next_cursor": next_cursor,
+        "all_queues": ALL_QUEUES,
+        "has_queue": bool(queue) and queue in known_queues(broker),
         "retention": describe_duration(audit_retention(broker)),
     }
     return render_page(request, "audit", "Audit log", context, queue)

@@ -18,16 +18,27 @@ from postroom.extend import owning_queue
 from postroom.operate.events.calls import describe_call
 from postroom.operate.events.dead import (
     LetterGroup,
+    SweepAction,
+    apply_to_dead_letters,
     choose_dead_letters,
-    drop_dead_letters,
     replace_dead_letter,
-    requeue_dead_letters,
 )
+from postroom.operate.events.obstacles import describe_obstacle
 from postroom.operate.events.time_range import TimeRange
 
 from .event_display import build_letter_context, format_error
 from .monitor import get_monitor
-from .page import format_reason, job_url, log, may_change, may_see_payloads, page, record_action, render_page
+from .page import (
+    format_reason,
+    job_url,
+    log,
+    may_change,
+    may_see_payloads,
+    page,
+    record_action,
+    render_page,
+    show_outcome,
+)
 from .search import add_wildcards, search_url
 from .time_filter import get_bounds, with_time_range
 
@@ -180,7 +191,8 @@ def _replace_payload(request: HttpRequest, queue: str, event: str, payload: str)
     record_action(
         request, "requeue", queue, f"requeued dead letter {safe(event)} of {queue} with another payload, as {new_id}"
     )
-    show_notice(request, "The dead letter was replaced by a new job with your payload.", job_url(queue, new_id))
+    text = "The dead letter was replaced by a new job with your payload."
+    show_outcome(request, text, describe_obstacle(broker, queue, new_id), job_url(queue, new_id))
 
 
 def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range: TimeRange) -> HttpResponse:
@@ -189,11 +201,11 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
     if "drop" in request.POST:
         action = "drop"
         past_tense = "dropped"
-        move = drop_dead_letters
+        sweep_action = SweepAction.DROP
     else:
         action = "requeue"
         past_tense = "requeued"
-        move = requeue_dead_letters
+        sweep_action = SweepAction.REQUEUE
     try:
         until = float(request.POST.get("until", "inf"))
     except ValueError:
@@ -206,7 +218,7 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
 
     def move_and_record() -> int:
         try:
-            moved_count = move(monitor.broker, [queue], chooser)
+            moved = apply_to_dead_letters(monitor.broker, [queue], chooser, sweep_action)
         except PostroomError as error:  # perhaps nobody waits for the answer any more
             log.warning(
                 "dashboard: not all dead letters of %s are %s. Try again. Reason: %s", queue, past_tense, error
@@ -215,8 +227,8 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
         finally:
             monitor.forget(queue)
         scope = time_range.describe(queue)
-        record_action(request, action, queue, f"{past_tense} {pluralize(moved_count, 'dead letter')} of {scope}")
-        return moved_count
+        record_action(request, action, queue, f"{past_tense} {safe(moved.describe('dead letter', scope))}")
+        return moved.count
 
     try:
         moved_count = in_background(move_and_record).result(MOVE_TIMEOUT)
@@ -226,5 +238,6 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
     else:
         ids = request.POST.getlist("shown" if request.POST.get(action) == "all" else "id")
         url = job_url(queue, ids[0]) if len(ids) == 1 else ""
-        show_notice(request, f"{pluralize(moved_count, 'dead letter')} {past_tense}.", url)
+        obstacle = describe_obstacle(monitor.broker, queue) if action == "requeue" and moved_count else ""
+        show_outcome(request, f"{pluralize(moved_count, 'dead letter')} {past_tense}.", obstacle, url)
     return _redirect_to_list(time_range)

@@ -184,9 +184,9 @@ def _build_log_rows(lines: list[LogLine]) -> list[tuple[str, str]]:
 
 def _build_attempt_rows(story: EventStory, *, with_payload: bool, with_replies: bool) -> list[dict[str, Any]]:
     rows = []
-    for attempt in story.listed_attempts:
+    for name, attempt in story.named_attempts:
         row = {
-            "attempt": attempt.attempt,
+            "name": name,
             "outcome": attempt.outcome,
             "started": attempt.started,
             "seconds": attempt.seconds,

@@ -13,7 +13,6 @@ from postroom.base.policy.error_groups import extract_exception, failed_step, pr
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.states import CancelOutcome
-from postroom.django.submissions import show_notice
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow
@@ -37,6 +36,7 @@ from postroom.operate.events.flows import (
 from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
 from postroom.operate.events.item_times import MAX_ATTEMPTS as MAX_ITEM_ATTEMPTS
 from postroom.operate.events.item_times import ItemTime, read_attempt_times
+from postroom.operate.events.obstacles import describe_obstacle
 from postroom.operate.queue_names import require_queue
 
 from .consumers import build_progress_context
@@ -45,7 +45,7 @@ from .event import read_story
 from .event_display import format_error, format_full_payload
 from .export import export_url
 from .monitor import get_monitor
-from .page import format_reason, may_see_payloads, page, record_action, render_page
+from .page import format_reason, may_see_payloads, page, record_action, render_page, show_outcome
 
 HISTORY_DELAY: Final = 30.0
 """Seconds after a flow's end for which its page updates itself until the history has its steps."""
@@ -68,19 +68,21 @@ class _Span(Struct, frozen=True):
 
 
 class FlowAction(Struct, frozen=True):
-    """How an action is reported: with ``past_tense`` in the audit log, and with ``notice`` to the user."""
+    """How an action is reported: with ``past_tense`` in the audit log, and with ``notice`` to the user. If it
+    ``starts`` the flow, the notice also says what keeps that from running."""
 
     past_tense: str
     notice: str
+    starts: bool = False
 
 
 ACTIONS: Final = {
-    "requeue": FlowAction("requeued", "The flow will continue from the failed step."),
-    "retry": FlowAction("retried", "The flow will be retried now."),
+    "requeue": FlowAction("requeued", "The flow will continue from the failed step.", starts=True),
+    "retry": FlowAction("retried", "The flow's next attempt is due.", starts=True),
     "notify": FlowAction("notified", "The notification was sent."),
     "stop": FlowAction("stopped", "The step is being stopped. The flow will become a dead letter."),
     "cancel": FlowAction("cancelled", "The flow was cancelled."),
-    "rewind": FlowAction("rewound", "The flow will run again from that step."),
+    "rewind": FlowAction("rewound", "The flow will run again from that step.", starts=True),
 }
 
 
@@ -106,7 +108,8 @@ def flow_detail(request: HttpRequest, queue: str) -> HttpResponse:
     if action == "rewind":
         description += f" to step {safe(request.POST.get('step', ''))}"
     record_action(request, action, queue, description)
-    show_notice(request, ACTIONS[action].notice)
+    obstacle = describe_obstacle(broker, queue, flow_id) if ACTIONS[action].starts else ""
+    show_outcome(request, ACTIONS[action].notice, obstacle)
     return redirect(reverse("postroom:flow", args=[queue], query={"id": flow_id}))
 
 
@@ -223,6 +226,8 @@ def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
         level = "critical"
     elif failed_steps or flow.pause or flow.cancelling or flow.set_aside or (event and event.error):
         level = "warning"
+    elif flow.state == "cancelled":
+        level = "neutral"
     else:
         level = "ok"
     is_suspended = flow.state in ("waiting", "sleeping")
@@ -281,6 +286,9 @@ def _build_timeline(details: FlowDetails, attempts: list[ItemTime]) -> list[dict
     spans = []
     previous_time = flow_start
     for step in details.steps:
+        if step.untaken_notification:  # It has only arrived, so it has no duration.
+            spans.append(_Span(step.at, step.at))
+            continue
         if step.state == "begun":
             spans.append(_Span(step.at, max(now, step.at)))
         else:
@@ -312,7 +320,7 @@ def _find_step_span(step: FlowStep, previous_time: float, attempts: list[ItemTim
 
 def _find_item_span(item: FlowStep, step_span: _Span) -> _Span:
     if item.timing is not None:
-        return _Span(item.timing.started, item.timing.ended)
+        return _Span(item.timing.ended - item.timing.seconds, item.timing.ended)
     end = step_span.end if item.state == "begun" else item.at
     return _Span(step_span.start, end, is_exact=False)
 

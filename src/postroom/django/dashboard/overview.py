@@ -17,7 +17,7 @@ from .consumers import build_running_context, get_consumer_names
 from .groups import QueueGroup, group_queues, read_total_activity
 from .monitor import Snapshot, get_monitor
 from .numbers import Links, Number, build_hour_numbers, build_state_numbers, explain_delayed_counts
-from .page import page, render_page
+from .page import may_pause_all, page, render_page
 from .problem_rows import build_problems_context, find_worst_problems, format_verdict
 from .queue_rows import build_queue_row
 
@@ -82,6 +82,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "verdict": format_verdict(snapshot),
         **build_problems_context(snapshot.problems, snapshot, request.user),
         "broker_error": snapshot.broker_error,
+        "may_pause_all": may_pause_all(request.user, snapshot.summaries),
         "has_queues": bool(states),
         "find": search_text,
         "job_group": job_group,

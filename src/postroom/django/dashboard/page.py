@@ -1,7 +1,7 @@
 """What all dashboard pages share: permissions, rendering and the audit log."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import wraps
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from postroom.base.policy.error_groups import without_details
 from postroom.base.text.printable import safe
 from postroom.base.version import VERSION
 from postroom.base.wire.mail import MAIL_QUEUES
+from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.django import permission
 from postroom.django.permission import View, allowed, visible_to
 from postroom.django.submissions import acts_once, read_notice, show_notice
@@ -154,6 +155,11 @@ def may_change(user: Any, queue: str) -> bool:
     return allowed("DASHBOARD_CHANGED_BY", getattr(user, "is_superuser", False), user, queue)
 
 
+def may_pause_all(user: Any, queues: Collection[str]) -> bool:
+    """Returns whether the user may change each of the known queues, as a pause of all queues requires."""
+    return all(may_change(user, queue) for queue in queues or [ALL_QUEUES])
+
+
 def may_enqueue(user: Any, queue: str) -> bool:
     """Returns whether the user may enqueue jobs in this queue. By default superusers may, if they may change it, so
     that a rule which makes the dashboard read-only holds here too."""
@@ -169,6 +175,11 @@ def format_reason(reason: str, *, with_payload: bool) -> str:
     if with_payload:
         return first_line(reason) or "no reason was given"
     return first_line(without_details(reason))
+
+
+def show_outcome(request: HttpRequest, text: str, obstacle: str, url: str = "") -> None:
+    """Shows the notice of an action. With an ``obstacle`` to the start of its jobs, the notice is a warning."""
+    show_notice(request, f"{text} {obstacle}".strip(), url, is_warning=bool(obstacle))
 
 
 def job_url(queue: str, job_id: str) -> str:

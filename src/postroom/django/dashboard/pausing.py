@@ -6,19 +6,23 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 
+from postroom.base.formatting import format_names
 from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.django.submissions import show_notice
 from postroom.extend import Broker
 from postroom.operate import pauses
+from postroom.operate.events.obstacles import describe_missing_workers, find_paused_queues
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.queue_names import known_queues
 
 from .consumers import build_running_context
 from .monitor import get_monitor
-from .page import actor_of, log, may_change, page, render_page
+from .page import actor_of, log, may_pause_all, page, render_page
 
 MAX_RUNNING: Final = 50
+MAX_NAMED: Final = 10
+"""How many of the queues that stay paused fit into a notice."""
 
 
 @page("POST")
@@ -26,7 +30,7 @@ def pause_all(request: HttpRequest) -> HttpResponse:
     """Offers to pause all queues. While they are paused, it shows what still runs, and offers to resume them."""
     monitor = get_monitor()
     broker = monitor.broker
-    is_allowed = all(may_change(request.user, queue) for queue in known_queues(broker) or [ALL_QUEUES])
+    is_allowed = may_pause_all(request.user, known_queues(broker))
     if request.method == "POST":
         if not is_allowed:
             raise PermissionDenied
@@ -45,7 +49,8 @@ def pause_all(request: HttpRequest) -> HttpResponse:
         activity = pauses.PauseWatch(broker, [ALL_QUEUES]).wait(idle_timeout=0)
         states = [ListedQueue(report.queue, None, reports=[report]) for report in activity.busy]
         context |= {"activity": activity, **build_running_context(states, request.user, MAX_RUNNING)}
-    return render_page(request, "pause_all", "Pause all queues", context)
+        context["missing_workers"] = describe_missing_workers(broker)
+    return render_page(request, "pause_all", "All queues are paused" if description else "Pause all queues", context)
 
 
 def pause(request: HttpRequest, broker: Broker, name: str, queues: list[str]) -> None:
@@ -70,8 +75,10 @@ def resume(request: HttpRequest, broker: Broker, name: str, queues: list[str]) -
     kept = pauses.resume(broker, name, queues, actor, request.POST.get("reason", ""))
     log.warning("dashboard: %s has resumed %s", safe(actor.name), pauses.subject(name))
     notice = f"You have resumed {pauses.subject(name)}."
+    if name == ALL_QUEUES:
+        kept = find_paused_queues(broker)
     if kept:
-        notice += f" These were paused separately, and stay paused: {', '.join(kept)}."
+        notice += f" These were paused separately, and stay paused: {format_names(kept, MAX_NAMED)}."
     if broker.is_paused(ALL_QUEUES):
         notice += " No job starts yet, because everything is still paused."
     show_notice(request, notice)

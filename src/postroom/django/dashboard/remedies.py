@@ -11,7 +11,7 @@ from postroom.base.state_table import AUDIT, DEAD, FAILURES, QUEUE_WORKERS, STAT
 from postroom.extend import owning_queue
 from postroom.operate.health.check_texts import RESUME_ALL_REMEDY
 
-from .monitor import Snapshot
+from .monitor import Snapshot, get_monitor
 from .page import may_change
 
 
@@ -36,7 +36,8 @@ def find_remedies(problem: Problem, snapshot: Snapshot, user: Any) -> list[Remed
         return remedies
     retry = reverse("postroom:action", args=["retry"], query={"queue": queue})
     if page is AUDIT:
-        remedies.append(Remedy("Resume", reverse("postroom:queue", args=[queue]), post="resume"))
+        if not get_monitor().get_pause_of_all():  # The button would start no job, and be taken for "Resume all".
+            remedies.append(Remedy("Resume", reverse("postroom:queue", args=[queue]), post="resume"))
     elif page is DEAD:
         remedies.append(Remedy("Retry all …", f"{retry}&state=dead"))
     elif not _has_nothing_to_retry(queue, snapshot):

@@ -9,8 +9,8 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import BEAT_PREFIX
-from postroom.django.submissions import show_notice
 from postroom.extend import Broker, PlannedSchedule
+from postroom.operate.events.obstacles import describe_obstacle
 from postroom.operate.health.problems.consequences import UNSERVED_STATES
 from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
 from postroom.operate.health.schedule_list import (
@@ -23,7 +23,7 @@ from postroom.operate.health.schedule_list import (
 
 from .event_display import format_error
 from .monitor import Snapshot, get_monitor
-from .page import format_reason, job_url, may_change, may_see_payloads, page, record_action, render_page
+from .page import format_reason, job_url, may_change, may_see_payloads, page, record_action, render_page, show_outcome
 from .problem_rows import build_problems_context
 
 MAX_SCHEDULES: Final = 200
@@ -52,7 +52,8 @@ def run_now(request: HttpRequest, queue: str) -> HttpResponse:
         raise Http404(f"queue {queue!r} has no such schedule")
     event = run_schedule_now(name or queue, stored_only=name is not None)
     record_action(request, "run", queue, f"run the schedule {safe(name or queue)}, as {event}")
-    show_notice(request, "An extra job was enqueued.", job_url(queue, event))
+    obstacle = describe_obstacle(get_monitor().broker, queue, event)
+    show_outcome(request, "An extra job was enqueued.", obstacle, job_url(queue, event))
     return redirect("postroom:schedules")
 
 

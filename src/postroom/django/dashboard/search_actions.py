@@ -3,6 +3,7 @@
 import base64
 import binascii
 from collections import Counter
+from collections.abc import Iterable
 from typing import Final
 from urllib.parse import urlencode
 
@@ -14,26 +15,29 @@ from msgspec import structs
 
 from postroom.base.formatting import pluralize
 from postroom.base.system.threads import in_background
+from postroom.base.text.printable import safe
 from postroom.base.wire.states import EventState
-from postroom.django.submissions import show_notice
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select_events
 from postroom.operate.events.contents import FINGERPRINT_SIZE
 from postroom.operate.events.hits import SearchHit
+from postroom.operate.events.obstacles import describe_obstacle
 from postroom.operate.events.state_filter import STATE_CHOICES
 from postroom.operate.events.time_range import TimeRange
 from postroom.operate.queue_names import known_queues, require_queue
 
 from .event_display import build_hit_rows
 from .monitor import get_monitor
-from .page import job_url, may_change, page, record_action, render_page
+from .page import job_url, may_change, page, record_action, render_page, show_outcome
 from .search import LONG_TIMEOUT, MAX_HITS_PER_STATE, build_query, get_filters, search_url
 from .time_filter import with_time_range
 
 MAX_SELECTED: Final = 25_000
 """How many events an action takes. Their fingerprints must fit into a form."""
-RUN_NOW: Final = structs.replace(SEARCH_ACTIONS["retry"], done="set to run now", effect="Waiting jobs run at once.")
+RUN_NOW: Final = structs.replace(
+    SEARCH_ACTIONS["retry"], done="set to run now", effect="Waiting jobs become due at once."
+)
 """The words for a retry that concerns no dead letter."""
 
 
@@ -79,6 +83,7 @@ def _preview(request: HttpRequest, name: str, filters: dict[str, str], time_rang
     runs_now = name == "retry" and states == {EventState.DELAYED}
     jobs = pluralize(selection.total, "job")
     command = f"Run {jobs} now" if runs_now else f"{name.capitalize()} {jobs}"
+    only_id = selection.result.hits[0].id if selection.total == 1 else ""
     context = {
         "runs_now": runs_now,
         "command": command,
@@ -88,7 +93,8 @@ def _preview(request: HttpRequest, name: str, filters: dict[str, str], time_rang
         "total": selection.total,
         "queues": sorted(counts_by_queue.items()),
         "marks": " ".join(f"{queue}:{_encode_marks(marks)}" for queue, marks in selection.marks.items()),
-        "rows": build_hit_rows(selection.result.hits, query.readable),
+        "rows": build_hit_rows(selection.result.hits, query.readable, query.shows_recipients),
+        "obstacle": _describe_obstacles(name, selection.marks, only_id),
         "gaps": selection.result.gaps,
         "time_range": time_range,
         "query_string": urlencode(filters),
@@ -118,15 +124,15 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
         for queue, marks in marks_by_queue.items():
             scope = time_range.describe(queue)
             try:
-                changed_count = apply_action(monitor.broker, name, queue, marks)
+                changed = apply_action(monitor.broker, name, queue, marks)
             except PostroomError as error:  # perhaps nobody waits for the answer any more
                 record_action(request, name, queue, audit_text.format(f"jobs of {scope}") + f", but not all: {error}")
                 raise
             finally:
                 monitor.forget(queue)
                 connections.close_all()  # This thread may have opened one to change flows.
-            record_action(request, name, queue, audit_text.format(f"{pluralize(changed_count, 'job')} of {scope}"))
-            total += changed_count
+            record_action(request, name, queue, audit_text.format(safe(changed.describe("job", scope))))
+            total += changed.count
         return total
 
     selected_count = sum(len(marks) for marks in marks_by_queue.values())
@@ -139,8 +145,17 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
         if changed_count < selected_count:
             text += f" {selected_count - changed_count:,} had already started or changed."
     only_queue = next((queue for queue, marks in marks_by_queue.items() if marks), "")
-    show_notice(request, text, job_url(only_queue, request.POST.get("job", "")) if selected_count == 1 else "")
+    only_id = request.POST.get("job", "") if selected_count == 1 else ""
+    show_outcome(request, text, _describe_obstacles(name, marks_by_queue, only_id), job_url(only_queue, only_id))
     return redirect(search_url(**filters))
+
+
+def _describe_obstacles(action: str, queues: Iterable[str], only_id: str) -> str:
+    """Says why the jobs of a retry will not start. ``only_id`` is the id of the job, if there is just one."""
+    if action != "retry":
+        return ""
+    sentences = (describe_obstacle(get_monitor().broker, queue, only_id) for queue in queues)
+    return " ".join(dict.fromkeys(filter(None, sentences)))
 
 
 def _encode_marks(marks: set[bytes]) -> str:

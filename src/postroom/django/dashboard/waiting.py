@@ -13,13 +13,14 @@ from postroom.django.submissions import show_notice
 from postroom.extend import Broker
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
+from postroom.operate.events.obstacles import describe_obstacle
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.queue_names import require_queue
 
 from .event_display import build_hit_rows
 from .monitor import get_monitor
-from .page import job_url, may_see_payloads, page, record_action, render_page
+from .page import job_url, may_see_payloads, page, record_action, render_page, show_outcome
 from .search import TIMEOUT, add_wildcards
 
 MAX_EVENTS: Final = 50
@@ -64,14 +65,18 @@ def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpRespon
 def _retry_all(request: HttpRequest, broker: Broker, queue: str) -> None:
     count = retry_failed_events(broker, queue)
     record_action(request, "retry", queue, f"made {pluralize(count, 'job')} of {queue} due")
-    show_notice(request, f"{pluralize(count, 'job')} will run now.")
+    obstacle = describe_obstacle(broker, queue)
+    outcome = "made due" if obstacle else "will run now"
+    show_outcome(request, f"{pluralize(count, 'job')} {outcome}.", obstacle)
 
 
 def _retry_one(request: HttpRequest, broker: Broker, queue: str) -> None:
     event_id = request.POST.get("retry", "")
     if retry_delayed_event(broker, queue, event_id):
         record_action(request, "retry", queue, f"made {safe(event_id)} of {queue} due")
-        show_notice(request, "The job will run now.", job_url(queue, event_id))
+        obstacle = describe_obstacle(broker, queue, event_id)
+        text = "The job is due." if obstacle else "The job will run now."
+        show_outcome(request, text, obstacle, job_url(queue, event_id))
     else:
         show_notice(request, "The job was no longer waiting.", job_url(queue, event_id), is_warning=True)
 

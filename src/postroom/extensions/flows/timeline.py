@@ -34,6 +34,8 @@ MAX_EXPANDED: Final = 20
 PREVIEW_LENGTH: Final = 300
 """Characters of a result."""
 MAX_ERROR_LENGTH: Final = 1000
+UNTAKEN: Final = "notification "
+"""Begins the name of the row for the notifications that no wait has taken."""
 
 
 class LoadedRows:
@@ -144,7 +146,7 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
             first = max([summaries[0].first, *(item + 1 for used_name, item in used if NOTIFIED + used_name == name)])
             number -= first - summaries[0].first
             if number > 0:
-                label = f"notification {name.removeprefix(NOTIFIED)}" + (f", {number} times" if number > 1 else "")
+                label = UNTAKEN + name.removeprefix(NOTIFIED) + (f", {number} times" if number > 1 else "")
                 value = _result_preview(stored.one(flow, name, first))
                 steps.append(RecordedStep(label, "done", latest, result=value, checkpoint=False))
         elif record.is_current(name):  # release 0.2 has deleted the checkpoint of a failed step

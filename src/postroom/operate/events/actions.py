@@ -23,6 +23,7 @@ from postroom.operate.queue_names import known_queues_with
 
 from . import dead
 from .cancel import cancel_waiting_event, cancel_waiting_events
+from .changed_jobs import ChangedJobs
 from .contents import event_fingerprint
 from .hits import SearchHit, flow_fingerprint
 from .query import SearchQuery, SearchResult
@@ -48,7 +49,7 @@ SEARCH_ACTIONS: Final = {
     "retry": BulkAction(
         states=(EventState.DEAD, EventState.DELAYED),
         done="retried",
-        effect="Dead letters are requeued, and jobs that wait after a failure run now.",
+        effect="Dead letters are requeued, and jobs that wait after a failure become due now.",
     ),
     "cancel": BulkAction(
         states=(EventState.READY, EventState.DELAYED, FLOWS),
@@ -119,49 +120,55 @@ def select_events(
     return Selection(dict(fingerprints), result)
 
 
-def apply_action(broker: Broker, action: str, queue: str, fingerprints: Collection[bytes]) -> int:
-    """Applies the action to the events of a queue that have these fingerprints, and returns how many it has changed.
-    Raises BrokerError."""
+def apply_action(broker: Broker, action: str, queue: str, fingerprints: Collection[bytes]) -> ChangedJobs:
+    """Applies the action to the events of a queue that have these fingerprints. Raises BrokerError."""
     change = {"retry": _retry, "cancel": _cancel, "drop": _drop}[action]
-    return change(broker, queue, fingerprints)
+    changed = ChangedJobs()
+    changed.count = change(broker, queue, fingerprints, changed)
+    return changed
 
 
-def _retry(broker: Broker, queue: str, fingerprints: Collection[bytes]) -> int:
-    is_selected = partial(_is_selected, queue, fingerprints)
+def _retry(broker: Broker, queue: str, fingerprints: Collection[bytes], changed: ChangedJobs) -> int:
+    is_selected = partial(_select, queue, fingerprints, changed)
     count = dead.requeue_dead_letters(broker, [queue], is_selected)
     if count < len(fingerprints):
         count += broker.make_due(queue, is_selected)
     return count
 
 
-def _cancel(broker: Broker, queue: str, fingerprints: Collection[bytes]) -> int:
+def _cancel(broker: Broker, queue: str, fingerprints: Collection[bytes], changed: ChangedJobs) -> int:
     """Cancels the waiting events and flows that have these fingerprints, and returns how many. Flows are cancelled
     one by one, because they need more than the deletion of an event."""
     with_flows = has_flows(queue, known_queues_with(broker, queue))
     count = 0
     if not with_flows:
-        count = cancel_waiting_events(broker, queue, partial(_is_selected, queue, fingerprints))
+        count = cancel_waiting_events(broker, queue, partial(_select, queue, fingerprints, changed))
     if count < len(fingerprints):
         for event_id in _find_waiting_ids(broker, queue, fingerprints, with_flows=with_flows):
             with suppress(CancelUnconfirmed):
                 if cancel_waiting_event(broker, queue, event_id) is not CancelOutcome.TOO_LATE:
+                    changed.note(event_id)
                     count += 1
     return count
 
 
-def _drop(broker: Broker, queue: str, fingerprints: Collection[bytes]) -> int:
-    return dead.drop_dead_letters(broker, [queue], partial(_is_selected, queue, fingerprints))
+def _drop(broker: Broker, queue: str, fingerprints: Collection[bytes], changed: ChangedJobs) -> int:
+    return dead.drop_dead_letters(broker, [queue], partial(_select, queue, fingerprints, changed))
 
 
-def _is_selected(queue: str, fingerprints: Collection[bytes], message: Message) -> bool:
-    return event_fingerprint(queue, message) in fingerprints
+def _select(queue: str, fingerprints: Collection[bytes], changed: ChangedJobs, message: Message) -> bool:
+    """Returns whether an event has one of the fingerprints, and then notes it."""
+    is_selected = event_fingerprint(queue, message) in fingerprints
+    if is_selected:
+        changed.note(message.id)
+    return is_selected
 
 
 def _find_waiting_ids(broker: Broker, queue: str, fingerprints: Collection[bytes], *, with_flows: bool) -> list[str]:
     ids: dict[str, None] = {}  # an ordered set
 
     def visit(event: InspectedEvent) -> bool:
-        if _is_selected(queue, fingerprints, event.message):
+        if event_fingerprint(queue, event.message) in fingerprints:
             ids[event.message.id] = None
         return len(ids) >= len(fingerprints)
 

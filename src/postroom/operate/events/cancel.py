@@ -19,6 +19,8 @@ from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.flow_rows import find_flow_rows
 from postroom.extensions.results.states import FlowState
 
+from .dead import drop_dead_letters
+
 
 def cancel_waiting_event(broker: Broker, queue: str, event_id: str) -> CancelOutcome:
     """Cancels an event that is not running, or a flow that has begun, even one that waits without an event. Raises
@@ -65,7 +67,10 @@ def _count_held_in_lines(broker: Broker, queue: str) -> int:
 
 def purge_dead_letters(broker: Broker, queue: str) -> int:
     """Deletes the queue's dead letters and the stored state of its dead flows. Returns the number of letters."""
-    count = broker.purge_dead(queue)
+    count = 0
+    if broker.figures(queue).dead <= MAX_REPORTED:  # More letters are deleted unread, and so without a record.
+        count = drop_dead_letters(broker, [queue], lambda _: True)
+    count += broker.purge_dead(queue)
     flow_rows = find_flow_rows(broker, queue)
     if flow_rows is not None:
         for flow_id, row in flow_rows.flows(FlowState.DEAD, MAX_REPORTED):

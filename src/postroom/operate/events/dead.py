@@ -12,7 +12,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.base.policy.error_groups import signature
 from postroom.base.text.matching import Value
@@ -25,11 +25,12 @@ from postroom.base.wire.hidden_arguments import without_hidden_arguments
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import Outcome
+from postroom.base.wire.tenants import NO_TENANT
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction as SweepAction
 from postroom.core.history.attempt import RecordedAttempt, storable_tenant
 from postroom.core.history.store import store_of
-from postroom.core.publish.messages import PublishOptions, content_of_json
+from postroom.core.publish.messages import PublishOptions, content_of_json, refuse_nan_decimal
 from postroom.core.queues import registry
 from postroom.core.queues.deleted_events import MAX_REPORTED
 from postroom.errors import PostroomError, WrongPayload
@@ -39,13 +40,17 @@ from postroom.extensions.results.results import find_results
 from postroom.operate.queue_names import existing_figures, known_queues
 
 from .abbreviations import abbreviates, names_another_event, without_other_tenants
+from .changed_jobs import ChangedJobs
 from .contents import event_fingerprint
 from .on_behalf import message_on_behalf, publish_on_behalf
 from .time_range import ALL_TIME, TimeRange
 
 LetterChooser = Callable[[Message], bool]
 Progress = Callable[[int], None]
+Describer = Callable[[str, Message], RecordedAttempt]
+"""Returns the history's record for a letter that leaves a queue."""
 
+LETTER_DROPPED: Final = "its dead letter was dropped"
 REPLACED_BY: Final = "it was replaced by the edited job "
 """Precedes the new id in the last attempt of a dead letter that was edited and requeued."""
 MAX_COPIES: Final = 5
@@ -317,14 +322,12 @@ def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: st
         raise WrongPayload(f"this is not JSON: {error}") from error
     route = registry.find_route_of_event(queue, letter.headers)
     options = PublishOptions(priority=h.priority(letter.headers), name=h.name_of(letter.headers) or None)
-    message = message_on_behalf(route, content_of_json(route, data, letter.headers), options, letter.headers)
+    content = content_of_json(route, data, letter.headers)
+    refuse_nan_decimal(route, data, content)
+    message = message_on_behalf(route, content, options, letter.headers)
     publish_on_behalf(route, message, options, letter.headers)
-    drop_dead_letters(broker, [queue], with_id(letter.id))
-    attempt = _describe_change(queue, letter, "dropped")
-    attempt.final = Outcome.CANCELLED
-    attempt.error = REPLACED_BY + message.id
-    with suppress(PostroomError):  # The letter is replaced anyway, and the audit log says so too.
-        store_of(broker).add([attempt])
+    describe = partial(_describe_replacement, message.id)
+    apply_to_dead_letters(broker, [queue], with_id(letter.id), SweepAction.DROP, describe=describe)
     return message.id
 
 
@@ -340,27 +343,45 @@ def requeue_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
 ) -> int:
     """Requeues the chosen letters of these queues, and returns how many. Raises BrokerError."""
-    return apply_to_dead_letters(broker, queues, choose, SweepAction.REQUEUE, progress)
+    return apply_to_dead_letters(broker, queues, choose, SweepAction.REQUEUE, progress).count
 
 
 def drop_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
 ) -> int:
     """Deletes the chosen letters of these queues, and returns how many. Raises BrokerError."""
-    return apply_to_dead_letters(broker, queues, choose, SweepAction.DROP, progress)
+    return apply_to_dead_letters(broker, queues, choose, SweepAction.DROP, progress).count
+
+
+def erase_dead_letters(broker: Broker, queue: str, choose: LetterChooser) -> int:
+    """Deletes letters like ``drop_dead_letters``, but writes no tenant to the history."""
+    return apply_to_dead_letters(broker, [queue], choose, SweepAction.DROP, describe=_describe_erasure).count
 
 
 def apply_to_dead_letters(
-    broker: Broker, queues: Iterable[str], choose: LetterChooser, action: SweepAction, progress: Progress
-) -> int:
-    """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""
+    broker: Broker,
+    queues: Iterable[str],
+    choose: LetterChooser,
+    action: SweepAction,
+    progress: Progress = lambda _: None,
+    *,
+    describe: Describer | None = None,
+) -> ChangedJobs:
+    """Requeues or drops the chosen letters of these queues, and records that in the history. ``describe`` replaces
+    the usual record. Raises BrokerError."""
+    changed = ChangedJobs()
 
     def judge(_: str, message: Message) -> SweepAction | None:
-        return action if choose(message) else None
+        if not choose(message):
+            return None
+        changed.note(message.id)
+        return action
 
     ids = choose.ids if isinstance(choose, _IdChooser) else None
-    counts = sweep(broker, queues, judge, progress, ids)
-    return counts[action]
+    if describe is None:
+        describe = _describe_drop if action is SweepAction.DROP else _describe_requeue
+    changed.count = sweep(broker, queues, judge, progress, ids, describe)[action]
+    return changed
 
 
 def sweep(
@@ -369,10 +390,12 @@ def sweep(
     judge: Callable[[str, Message], SweepAction | None],
     progress: Progress,
     ids: Collection[str] | None = None,
+    describe: Describer | None = None,
 ) -> Counter[SweepAction]:
     """Calls ``judge`` with each dead letter of these queues, or only with those that have one of the ``ids``, and
     applies the action that it returns; None keeps the letter. A dead flow is forgotten when its letter is dropped,
-    and a child flow is cancelled. Returns how many letters got each action. Raises BrokerError."""
+    and a child flow is cancelled. With ``describe``, the history gets a record of each letter that is not kept.
+    Returns how many letters got each action. Raises BrokerError."""
     counts: Counter[SweepAction] = Counter()
     letters_read = 0
 
@@ -384,25 +407,29 @@ def sweep(
         return judge(queue, message) or SweepAction.KEEP
 
     for queue in queues:
-        counts.update(_sweep_queue(broker, queue, partial(decide, queue), ids))
+        counts.update(_sweep_queue(broker, queue, partial(decide, queue), ids, describe))
     return counts
 
 
 def _sweep_queue(
-    broker: Broker, queue: str, decide: Callable[[Message], SweepAction], ids: Collection[str] | None
+    broker: Broker,
+    queue: str,
+    decide: Callable[[Message], SweepAction],
+    ids: Collection[str] | None,
+    describe: Describer | None,
 ) -> Mapping[SweepAction, int]:
-    """Sweeps one queue, records its requeues in the history, and cleans up after the flows whose letters were
+    """Sweeps one queue, records its changes in the history, and cleans up after the flows whose letters were
     dropped."""
     results = find_results(broker, queue)
     may_have_flows = results is not None and results.has_any()
     dropped_ids: list[str] = []
     children: list[Message] = []
-    requeues: list[RecordedAttempt] = []
+    records: list[RecordedAttempt] = []
 
     def decide_and_record(message: Message) -> SweepAction:
         action = decide(message)
-        if action is SweepAction.REQUEUE and len(requeues) < MAX_REPORTED:
-            requeues.append(_describe_change(queue, message, "retried"))
+        if describe is not None and action is not SweepAction.KEEP and len(records) < MAX_REPORTED:
+            records.append(describe(queue, message))
         if action is SweepAction.DROP and may_have_flows:
             dropped_ids.append(message.id)
             if h.STEP in message.headers:
@@ -413,9 +440,9 @@ def _sweep_queue(
         counts = broker.sweep_dead(queue, decide_and_record)
     else:
         counts = broker.sweep_dead_by_id(queue, ids, decide_and_record)
-    if requeues:
-        with suppress(PostroomError):  # The jobs are requeued anyway, and a search names what the history lacks.
-            store_of(broker).add(requeues)
+    if records:
+        with suppress(PostroomError):  # The letters are gone anyway, and a search names what the history lacks.
+            store_of(broker).add(records)
     cancelled_ids = set()
     for child in children:
         if FlowStore(queue, broker).cancel_dead_child(child):
@@ -425,6 +452,22 @@ def _sweep_queue(
             FlowStore(queue, broker).give_way(flow_id)
         results.forget_dead([event_id for event_id in dropped_ids if event_id not in cancelled_ids])
     return counts
+
+
+def _describe_requeue(queue: str, message: Message) -> RecordedAttempt:
+    return _describe_change(queue, message, "retried")
+
+
+def _describe_drop(queue: str, message: Message) -> RecordedAttempt:
+    return structs.replace(_describe_change(queue, message, "dropped"), final=Outcome.DROPPED, error=LETTER_DROPPED)
+
+
+def _describe_erasure(queue: str, message: Message) -> RecordedAttempt:
+    return structs.replace(_describe_drop(queue, message), tenant=NO_TENANT)
+
+
+def _describe_replacement(new_id: str, queue: str, message: Message) -> RecordedAttempt:
+    return structs.replace(_describe_drop(queue, message), final=Outcome.CANCELLED, error=REPLACED_BY + new_id)
 
 
 def _describe_change(queue: str, message: Message, outcome: str) -> RecordedAttempt:

@@ -390,7 +390,7 @@ class _CoreEraser:
     def _erase_dead_letters(self, queue: str) -> None:
         is_selected = partial(self._selects, queue)
         if self._delete:
-            count = dead.drop_dead_letters(self._broker, [queue], is_selected)
+            count = dead.erase_dead_letters(self._broker, queue, is_selected)
         else:
             _, count = dead.pin_dead_letters(self._broker, [queue], is_selected, progress=lambda _: None)
         self._erasure.counts[f"dead letters of {queue}"] += count

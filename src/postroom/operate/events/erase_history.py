@@ -52,6 +52,8 @@ class HistorySearch:
             and not (attempt.fields or attempt.payload)
         ):
             return False  # This only says that a waiting job was cancelled.
+        if not has_value and attempt.is_letter_drop and not attempt.tenant:
+            return False
         return self._erasure.selects(attempt.queue, attempt.id, attempt.published, has_value=has_value)
 
     def _has_value(self, attempt: RecordedAttempt) -> bool:

@@ -1,5 +1,6 @@
 """One flow: its steps, and where its event is."""
 
+import re
 import time
 from collections.abc import Sequence
 from heapq import nlargest
@@ -15,6 +16,7 @@ from postroom.base.formatting import (
     format_time,
 )
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
+from postroom.base.state_words import word
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
@@ -24,10 +26,11 @@ from postroom.base.wire.steps import RecordedStep
 from postroom.base.wire.tenants import tenant_of
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
+from postroom.core.history.attempt import deciding
 from postroom.core.history.store import store_of
 from postroom.errors import BrokerError
 from postroom.extensions.flows.record import FlowRecord, stored_in
-from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS, failed_steps, timeline
+from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS, UNTAKEN, failed_steps, timeline
 from postroom.extensions.results.flow_rows import require_flow_rows
 from postroom.extensions.results.outcomes import stored_outcome
 from postroom.extensions.results.states import ENDED
@@ -57,6 +60,7 @@ NOT_RECORDED: Final = (
     "The history does not have its steps. They appear a few seconds after the end, unless the history is turned "
     "off, has a gap or does not reach back that far."
 )
+DROPPED_WITH_LETTER: Final = "Its steps were deleted when its dead letter was dropped."
 
 
 class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False):
@@ -66,12 +70,28 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
         timing: When an item has run, if the history says so.
         slowest: The slowest items of a parallel step, the slowest first.
         timed: Among how many items these are the slowest.
+        is_set_aside: Whether this is a notification whose value does not fit the flow's wait.
     """
 
     parts: tuple[FlowStep, ...] = ()
     timing: ItemTime | None = None
     slowest: tuple[FlowStep, ...] = ()
     timed: int = 0
+    is_set_aside: bool = False
+
+    @property
+    def untaken_notification(self) -> str:
+        """The name of a notification that has its own row, because no wait has taken it. Empty for a step."""
+        if not self.name.startswith(UNTAKEN):
+            return ""
+        return re.sub(r", \d+ times\Z", "", self.name.removeprefix(UNTAKEN))
+
+    @property
+    def verdict(self) -> str:
+        """How it stands, in a word or two."""
+        if self.is_set_aside:
+            return "set aside"
+        return "not taken" if self.untaken_notification else word(self.state)
 
     @property
     def listed_parts(self) -> list[FlowStep]:
@@ -182,6 +202,7 @@ class FlowDetails(Struct, frozen=True):
         fields: The single arguments that the history has kept.
         result: What it has returned, as long as that is kept.
         details_advice: For an ended flow, a clause that says how to have its arguments kept.
+        is_dropped: Whether the flow or its dead letter was dropped. Its stored state is then ``cancelled``.
     """
 
     flow: Flow
@@ -193,6 +214,12 @@ class FlowDetails(Struct, frozen=True):
     fields: dict[str, str] = {}
     result: bytes | None = None
     details_advice: str = ""
+    is_dropped: bool = False
+
+    @property
+    def verdict(self) -> str:
+        """The word for the flow's state."""
+        return word(Outcome.DROPPED if self.is_dropped else self.flow.state)
 
     def describe_call(self, *, with_payload: bool) -> DisplayedCall:
         return describe_call(self.flow.queue, "", self.body, with_payload=with_payload, fields=self.fields)
@@ -276,6 +303,10 @@ def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[Flo
     record = FlowRecord() if row is None else stored_in(row).record
     recorded_steps = timeline(flow_rows, flow.id, record, is_dead=flow.state == "dead")
     steps = _to_flow_steps(broker, flow.id, recorded_steps)
+    if flow.set_aside:
+        steps = [
+            structs.replace(step, is_set_aside=step.untaken_notification in flow.notifications) for step in steps
+        ]
     if event is not None and event.step:
         _add_failure(steps, flow, event)
     return steps
@@ -348,6 +379,21 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
             raise
         gap = f"Its steps could not be read from the history: {error}"
         return FlowDetails(flow, steps=[], event=None, gap=gap, details_advice=advice)
+    latest = deciding(attempts)
+    if latest is not None and latest.is_letter_drop:
+        flow = flow or Flow(queue, flow_id, "cancelled", since=latest.ended, tenant=str(latest.tenant))
+        call = finished_hit(next((attempt for attempt in attempts if attempt.payload or attempt.fields), latest))
+        return FlowDetails(
+            flow,
+            steps=[],
+            event=None,
+            published=latest.published,
+            gap=DROPPED_WITH_LETTER,
+            body=call.body,
+            fields=call.fields,
+            details_advice=advice,
+            is_dropped=True,
+        )
     final_attempt = next((attempt for attempt in attempts if attempt.ending), None)
     if final_attempt is None:
         if flow is None:
@@ -366,6 +412,7 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
         body=final_attempt.payload,
         fields=finished_hit(final_attempt).fields,
         details_advice=advice,
+        is_dropped=final_attempt.ending == "dropped",
     )
 
 

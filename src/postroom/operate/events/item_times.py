@@ -1,11 +1,13 @@
 """How long the items of a flow's parallel steps have taken. Only the history knows when each has started."""
 
 from collections import defaultdict
+from itertools import pairwise
 from typing import Final
 
 from msgspec import Struct
 
 from postroom.brokers.base import Broker
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.errors import PostroomError
 
@@ -14,16 +16,14 @@ MAX_ATTEMPTS: Final = 2000
 
 
 class ItemTime(Struct, frozen=True):
-    """The queue of an item, the start of its first attempt and the end of its latest one, and whether that failed."""
+    """The queue of an item, the start of its first attempt and the end of its latest one, and whether that failed.
+    ``seconds`` leaves out the waits for a retry or a requeue, but not the sleeps and waits of a child flow."""
 
     queue: str
     started: float
     ended: float
     has_failed: bool
-
-    @property
-    def seconds(self) -> float:
-        return self.ended - self.started
+    seconds: float
 
 
 def read_item_times(broker: Broker, flow_id: str) -> dict[str, ItemTime]:
@@ -36,12 +36,7 @@ def read_item_times(broker: Broker, flow_id: str) -> dict[str, ItemTime]:
     for attempt in attempts:
         if attempt.seconds is not None:
             attempts_by_id[attempt.id].append(attempt)
-    times = {}
-    for item_id, own_attempts in attempts_by_id.items():
-        latest = own_attempts[0]
-        has_failed = latest.outcome != "consumed"
-        times[item_id] = ItemTime(latest.queue, own_attempts[-1].started, latest.ended, has_failed=has_failed)
-    return times
+    return {item_id: _time_of(own_attempts[::-1]) for item_id, own_attempts in attempts_by_id.items()}
 
 
 def read_attempt_times(broker: Broker, queue: str, flow_id: str) -> list[ItemTime]:
@@ -50,4 +45,15 @@ def read_attempt_times(broker: Broker, queue: str, flow_id: str) -> list[ItemTim
         attempts = store_of(broker).find(id=flow_id, queues=[queue], limit=MAX_ATTEMPTS)
     except PostroomError:  # The steps are shown without these times.
         return []
-    return [ItemTime(queue, each.started, each.ended, each.outcome != "consumed") for each in reversed(attempts)]
+    return [_time_of([attempt]) for attempt in reversed(attempts)]
+
+
+def _time_of(attempts: list[RecordedAttempt]) -> ItemTime:
+    """Returns the time of these attempts of one event, given oldest first."""
+    seconds = sum(attempt.seconds or 0.0 for attempt in attempts)
+    for earlier, later in pairwise(attempts):
+        if earlier.outcome == "consumed":  # A flow has begun to wait.
+            seconds += max(0.0, later.started - earlier.ended)
+    latest = attempts[-1]
+    has_failed = latest.outcome != "consumed"
+    return ItemTime(latest.queue, attempts[0].started, latest.ended, has_failed=has_failed, seconds=seconds)

@@ -1,6 +1,7 @@
 """Everything that is known about one event."""
 
 import time
+from collections import Counter
 from contextlib import suppress
 from typing import Final
 
@@ -57,6 +58,7 @@ class EventStory(Struct):
         body: Its payload, if that is kept.
         result: What its handler has returned, if that is kept.
         attempts: Its latest recorded attempts, oldest first.
+        requeues: The times at which its dead letter was requeued.
         parent: The queue and the id of the event that has published it.
         children: The events that it has published.
         gaps: A sentence for each thing that may be missing.
@@ -78,6 +80,7 @@ class EventStory(Struct):
     fields: dict[str, str] = {}
     result: bytes | None = None
     attempts: list[RecordedAttempt] = []
+    requeues: list[float] = []
     parent: EventKey = ("", "")
     children: SearchResult | None = None
     gaps: list[str] = []
@@ -94,8 +97,25 @@ class EventStory(Struct):
 
     @property
     def listed_attempts(self) -> list[RecordedAttempt]:
-        """Its attempts without the record that an edited job has replaced it."""
-        return self.attempts[:-1] if find_replacement(self.attempts) else self.attempts
+        """Its attempts without the records that its dead letter was dropped, or replaced by an edited job."""
+        attempts = self.attempts[:-1] if find_replacement(self.attempts) else self.attempts
+        return [attempt for attempt in attempts if not attempt.is_letter_drop]
+
+    @property
+    def named_attempts(self) -> list[tuple[str, RecordedAttempt]]:
+        """Its ``listed_attempts``, each after a name such as ``attempt 1 after the requeue``. The number alone may
+        repeat: it begins anew after a requeue and whenever a flow resumes, and does not count an interruption."""
+        repeats: Counter[tuple[str, str]] = Counter()
+        named_attempts = []
+        for attempt in self.listed_attempts:
+            name = f"attempt {attempt.attempt}"
+            if requeue_count := sum(requeued_at < attempt.ended for requeued_at in self.requeues):
+                name += " after the requeue" if len(self.requeues) == 1 else f" after requeue {requeue_count}"
+            repeats[name, attempt.step] += 1
+            if repeats[name, attempt.step] > 1:
+                name += f", run {repeats[name, attempt.step]}"
+            named_attempts.append((name, attempt))
+        return named_attempts
 
     @property
     def running_log(self) -> list[LogLine]:
@@ -270,6 +290,7 @@ def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: li
     final_attempt = deciding(attempts)
     if final_attempt is not None and final_attempt.is_requeue and facts.outcome is None and not hits:
         hits.append(finished_hit(final_attempt))  # It is out of sight, or its end is not recorded yet.
+    story.requeues = [attempt.ended for attempt in attempts if attempt.is_requeue]
     for attempt in reversed(attempts):
         # Both the caller and the consumer that has held the event may have recorded its cancellation.
         is_repeated = bool(story.attempts) and attempt.final == story.attempts[-1].final == Outcome.CANCELLED

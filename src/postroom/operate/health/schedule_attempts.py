@@ -21,6 +21,8 @@ def latest_attempt_of_schedule(broker: Broker, plan: PlannedSchedule, only_publi
             period = plan.next.timestamp() - plan.latest.timestamp()
             since = plan.latest.timestamp() - period
         attempts = store.find(queues=[plan.queue], since=since, limit=1)
+        if attempts and attempts[0].is_about_letter:  # The dead letter may be that of a much earlier run.
+            attempts = [each for each in store.find(queues=[plan.queue], since=since) if not each.is_about_letter]
     if attempts and only_publishes and attempts[0].outcome == "consumed":
         attempts = store.find(parent=attempts[0].id, limit=1)
     return attempts[0] if attempts else None

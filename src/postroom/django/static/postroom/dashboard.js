@@ -29,9 +29,10 @@ async function refresh() {
     fresh.innerHTML = (await response.json()).html;
     if (request !== latest) return;
     keepToken(fresh);
-    const pause = fresh.querySelector("#pause-of-all");
-    pause.remove();
-    updateChildren(document.querySelector("#pause-of-all"), pause);
+    for (const outside of fresh.querySelectorAll("#pause-of-all, #pause-button")) {
+      outside.remove();
+      updateChildren(document.getElementById(outside.id), outside);
+    }
     const beingRead = tails().filter(isBeingRead);
     updateChildren(live, fresh);
     for (const tail of tails()) if (!beingRead.includes(tail)) tail.scrollTop = tail.scrollHeight;

@@ -2,20 +2,24 @@
 
 import re
 import time
+from functools import partial
 from typing import Any
 
 import pytest
-from checks.clients import dashboard_site, get_html, root, staff
-from checks.sample_jobs import failing, offered, parcel, sent
+from checks.clients import confirm, dashboard_site, get_html, own_jobs, root, staff
+from checks.sample_jobs import charge, failing, offered, pack, parcel, sent
+from django.core.management import call_command
 from django.test import Client
 
 from postroom import flow, notify_flow
+from postroom.base.formatting import format_precise_duration
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker
+from postroom.operate.events.flow_details import inspect_flow
 
-__all__ = ["dashboard_site", "offered", "parcel", "root", "staff"]
+__all__ = ["dashboard_site", "offered", "own_jobs", "parcel", "root", "staff"]
 
 PAGE = "/queues/queue/parcels/flow/?id="
 
@@ -173,12 +177,66 @@ def test_browsing_creates_no_queue_for_steps(root: Client, offered: str) -> None
     assert not {"offers.steps.steps", "offers.signals.steps"}.intersection(broker().queues())
 
 
-def test_a_notification_that_is_set_aside_is_shown(staff: Client, root: Client, postroom: Any) -> None:
+def test_a_notification_that_is_set_aside_is_shown(staff: Client, root: Client, postroom: Any, capsys: Any) -> None:
     flow("approvals")(lambda run: run.wait_for("approved", type=dict[str, bool])).with_options(job_id="7").enqueue()
     notify_flow("approvals", "7", "approved", {"ada": "yes"})
+    notify_flow("approvals", "7", "paid")
     postroom.drain()
     address = "/queues/queue/approvals/flow/?id=7"
     assert re.search(
         r'"verdict warning"[^<]*one is set aside, because .*does not fit the type', get_html(root, address)
     )
     assert "one is set aside, because it does not fit<" in get_html(staff, address)
+    page = get_html(root, address)
+    rows = re.findall(r'<li class="(\w+)">\s*<div><strong>notification (\w+).*?<span>(\D+) \d', page, re.DOTALL)
+    assert rows == [("warning", "approved", "set aside"), ("neutral", "paid", "not taken")]
+    call_command("postroom", "flows", "approvals", "7")
+    assert re.search("notification approved .* set aside", capsys.readouterr().out)
+
+
+@pytest.mark.usefixtures("own_jobs")
+def test_a_flow_whose_dead_letter_was_dropped_is_dropped(root: Client, postroom: Any, capsys: Any) -> None:
+    @flow("returns", max_attempts=1)
+    def take_back(run: Any) -> None:
+        run.wait_for("arrived")
+        raise LookupError
+
+    flow_id = take_back.enqueue()
+    postroom.drain()
+    notify_flow("returns", flow_id, "arrived")
+    postroom.drain(raises=False)
+    page = confirm(root, f"/queues/search/drop/?q={flow_id}")
+    assert re.findall(r'class="badge (\w+)"', page) == ["dropped"]
+    assert 'class="badge dropped"' in get_html(root, f"/queues/event/returns/?id={flow_id}")
+    assert ">Dropped<" in get_html(root, f"/queues/queue/returns/flow/?id={flow_id}")
+    assert take_back.status(flow_id).phase == "dropped"
+    call_command("postroom", "flows", "returns", flow_id)
+    assert re.search("state +dropped", capsys.readouterr().out)
+
+
+@pytest.mark.medium
+@pytest.mark.usefixtures("own_jobs")
+def test_the_time_of_a_parallel_step_leaves_out_the_wait_for_its_requeue(root: Client, postroom: Any) -> None:
+    failing[:] = ["no carrier"]
+    hesitation = 0.3
+
+    @flow("deliveries", max_attempts=1)
+    def deliver(run: Any) -> None:
+        run.all(partial(pack, "ada"), partial(charge, "ada"))
+
+    flow_id = deliver.enqueue()
+    postroom.drain(raises=False)
+    time.sleep(hesitation)
+    failing.clear()
+    address = f"/queues/queue/deliveries/flow/?id={flow_id}"
+    root.post(address, {"flow": flow_id, "do": "requeue"})
+    postroom.drain()
+    (step,) = inspect_flow(broker(), "deliveries", flow_id).steps
+    packing = step.parts[0]
+    attempts = store_of(broker()).find(id=packing.item_id)
+    assert len(attempts) == 2
+    assert packing.timing.seconds == pytest.approx(sum(attempt.seconds for attempt in attempts))
+    assert packing.timing.ended - packing.timing.started > hesitation
+    page = get_html(root, address)
+    assert step.slowest_summary.removeprefix("slowest") in page
+    assert f"<span>{format_precise_duration(packing.timing.seconds)}</span>" in page

@@ -1,16 +1,19 @@
 """Who may see and do what on the page of a job, and what its updates cost."""
 
+import re
 from unittest.mock import Mock
 
-from checks.clients import dashboard_site, get_html, root, staff
+import pytest
+from checks.clients import confirm, dashboard_site, get_html, own_jobs, root, staff
+from django.core.management import call_command
 
-from postroom import Run, flow, job, write_output
+from postroom import Bury, Run, flow, job, write_output
 from postroom.base.policy.report import HeldEventReport, RunningEventReport
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.core.runtime.runtime import broker
 
-__all__ = ["dashboard_site", "root", "staff"]
+__all__ = ["dashboard_site", "own_jobs", "root", "staff"]
 
 
 def check_privacy(root, staff, path, *texts):
@@ -94,3 +97,46 @@ def test_only_those_who_may_see_arguments_can_export_a_job(root, staff, postroom
     assert "ada" in response.json()["payload"]
     assert '"ADA"' in [row["body"] for row in response.json()["flows"][0]["checkpoints"]]
     assert root.get("/queues/export/invoice/?id=unknown").status_code == 404
+
+
+@pytest.mark.parametrize(
+    ("action", "state", "done"),
+    [("retry", "dead", "Retried"), ("drop", "dead", "Dropped"), ("cancel", "ready", "Cancelled")],
+)
+@pytest.mark.usefixtures("own_jobs")
+def test_an_action_on_one_job_names_it_in_the_audit_log(root, postroom, action, state, done):
+    @job("refund")
+    def refund() -> None:
+        raise Bury("the account is closed")
+
+    on_the_page, by_command = refund.enqueue(), refund.enqueue()
+    assert postroom.published("refund")  # The transaction of the test counts as committed.
+    if state == "dead":
+        postroom.drain(raises=False)
+    confirm(root, f"/queues/search/{action}/?queue=refund&id={on_the_page}")
+    call_command("postroom", "search", by_command, f"--{action}", "--yes")
+    for job_id in (on_the_page, by_command):
+        assert f"{done} 1 job of refund ({job_id})" in get_html(root, "/queues/audit/")
+
+
+@pytest.mark.usefixtures("own_jobs")
+def test_attempts_with_the_same_number_can_be_told_apart(root, postroom, capsys):
+    failures = [Bury("the bank is down"), Bury("the bank is still down")]
+
+    @job("transfer")
+    def transfer() -> None:
+        if failures:
+            raise failures.pop()
+
+    def requeue_and_read():
+        call_command("postroom", "dead", "requeue", "transfer", job_id)
+        postroom.drain(raises=False)
+        return re.findall("<strong>(Attempt.*?)</strong>", get_html(root, f"/queues/event/transfer/?id={job_id}"))
+
+    job_id = transfer.enqueue()
+    postroom.drain(raises=False)
+    assert requeue_and_read() == ["Attempt 1: dead", "Attempt 1 after the requeue: dead"]
+    assert requeue_and_read()[1:] == ["Attempt 1 after requeue 1: dead", "Attempt 1 after requeue 2: succeeded"]
+    call_command("postroom", "job", "transfer", job_id)
+    assert "attempt 1 after requeue 2: succeeded" in capsys.readouterr().out
+    assert f"Requeued 1 dead letter of transfer ({job_id})" in get_html(root, "/queues/audit/")

@@ -106,9 +106,10 @@ def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
     def has_the_live_part() -> bool:
         """The charts move on when a minute begins between the two answers."""
         update = staff.get("/queues/?live").json()["html"]
-        banner, _, live_part = without_times(update).partition("</p>")  # The banner stands outside the live part.
+        banner, _, rest = without_times(update).partition("</p>")  # These two stand outside the live part.
+        button, _, live_part = rest.partition("</div>")
         html = without_times(get_html(staff, "/queues/"))
-        return banner.strip() in html and live_part.strip() in html
+        return all(part.strip() in html for part in (banner, button, live_part))
 
     eventually(has_the_live_part)
 

@@ -1,11 +1,14 @@
 """The site and its logged-in users."""
 
+import re
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 
+from postroom.core.runtime.runtime import current, swap
 from testbed.waiting import TIMEOUT
 
 
@@ -32,7 +35,22 @@ def staff() -> Client:
     return client
 
 
+@pytest.fixture
+def own_jobs(postroom: Any) -> Iterator[None]:
+    """Lets a test declare jobs that the project's other tests do not see."""
+    current().registry.import_handlers()
+    previous = swap(current().copy())
+    yield
+    swap(previous)
+
+
 def get_html(client: Client, path: str) -> str:
     response = client.get(path)
     assert response.status_code == 200, response.content.decode()
     return response.content.decode()
+
+
+def confirm(client: Client, preview_path: str) -> str:
+    """Opens the preview of an action, confirms it, and returns the page that follows."""
+    form = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', get_html(client, preview_path)))
+    return client.post(preview_path, form, follow=True).content.decode()
