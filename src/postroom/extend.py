@@ -18,6 +18,7 @@ To reach the process's state
     ``UnconfirmedRetry`` ends an attempt that may have had its effect, and ``count_unconfirmed`` counts those.
     ``current_attempt`` and the variable ``running`` have the caller's attempt, whose ``StepReport`` goes to the
     history, and whose ``LastWrite`` is stored after it. ``await_on_loop`` lets a synchronous handler await something.
+    ``as_addressed`` spells a mail's recipients as a search expects them in that report.
     ``current_tenant`` returns the caller's tenant, in async code within ``in_callers_context`` or a function
     ``with_callers_context``. ``may_be_vague`` says whether jobs can have more.
 To declare a queue
@@ -87,6 +88,7 @@ lazy from postroom.base.signals import UnconfirmedRetry
 lazy from postroom.base.system.threads import ServiceThread, gate
 lazy from postroom.base.text.advice import DeclaredBy, OptionPlace
 lazy from postroom.base.wire.headers import count_unconfirmed
+lazy from postroom.base.wire.mail import as_addressed
 lazy from postroom.base.wire.steps import StepReport
 lazy from postroom.brokers.base import Broker
 lazy from postroom.brokers.connect import check_broker_url

@@ -18,7 +18,9 @@ _BURY_PREFIX: Final = "the handler buried it: "
 # What a handler's reason may begin with, and no payload can have caused: a reason of the email app, or an exception.
 _PUBLIC_BURY_REASON: Final = r"""(?x)
       the\ mail\ server\ refused\ it (?: :\ [45]\d\d\b (?:\ [45]\.\d{1,3}\.\d{1,3}\b)? )?
-    | the\ mail\ is\ malformed | it\ has\ waited\ too\ long\ for\ its\ mailer | it\ is\ no\ longer\ stored
+    | the\ mail\ is\ malformed
+      (?: ,\ because\ a\ recipient's\ address\ (?: is\ invalid | is\ not\ ASCII\ before\ the\ @ ) )?
+    | it\ has\ waited\ too\ long\ for\ its\ mailer | it\ is\ no\ longer\ stored
     | [A-Z][A-Za-z]*(?:Error|Exception|Exceeded)(?=:\ )
 """
 _STEP_FAILED: Final = r"^StepFailed: step (\S+) failed: "
@@ -100,11 +102,15 @@ def without_details(reason: str) -> str:
     """Returns the part of a reason that cannot quote a payload: its exception's type, or the text before a colon."""
     if match := re.match(rf"(?:{_BURIAL})(?P<type>[\w.]+)", reason):
         return match["type"]
-    if reason.startswith(_BURY_PREFIX):
-        match = re.match(_PUBLIC_BURY_REASON, without_bury_prefix(reason))
-        if match:
-            return match[0]
-    return reason.partition(":")[0]
+    return public_bury_reason(reason) or reason.partition(":")[0]
+
+
+def public_bury_reason(reason: str) -> str:
+    """Returns the beginning of a handler's reason for ``Bury`` if no payload can have caused it, or else nothing."""
+    if not reason.startswith(_BURY_PREFIX):
+        return ""
+    match = re.match(_PUBLIC_BURY_REASON, without_bury_prefix(reason))
+    return "" if match is None else match[0]
 
 
 def without_bury_prefix(reason: str) -> str:

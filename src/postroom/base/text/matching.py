@@ -8,6 +8,7 @@ import msgspec
 
 _FIELD: Final = re.compile(r"([^\W\d]\w*(?:\.\w+)*)\s*=\s*([^=].*)", re.DOTALL)
 _ADDRESS: Final = re.compile(r"[^\s@*\"]+@[^\s@*\"]+\.\w+")
+_MAILBOX: Final = re.compile(rf"(?:\"[^\"]*\"\s*|[^<>=\"]*)<({_ADDRESS.pattern})>")
 _QUOTED: Final = re.compile(r"\"([^\"]+)\"|'([^']+)'|“([^”]+)”")
 _NUMBER_SIGN: Final = re.compile(r"\A#(?=\d)")
 _NOTHING: Final = "(?!)"
@@ -81,7 +82,7 @@ class Value:
         """Returns a value that also matches one of several joined words, as ``4711`` does in ``order-4711``.
 
         An email address still matches only as a whole. A ``*`` at either end stands for any text. Quotes around the
-        value and a ``#`` before a number are ignored.
+        value and a ``#`` before a number are ignored, and ``Ada <ada@example.com>`` stands for the address.
         """
         return cls(text, words=True)
 
@@ -154,8 +155,11 @@ def _strip_quotes(text: str) -> str:
 
 
 def _strip_decoration(text: str) -> str:
-    """Removes the quotes around a value, and the ``#`` before a number."""
-    return _NUMBER_SIGN.sub("", _strip_quotes(text))
+    """Removes the quotes around a value, the ``#`` before a number, and the name before an address."""
+    text = _strip_quotes(text)
+    if mailbox := _MAILBOX.fullmatch(text):
+        return mailbox[1]
+    return _NUMBER_SIGN.sub("", text)
 
 
 def _compile_whole(text: str) -> re.Pattern[str]:

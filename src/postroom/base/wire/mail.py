@@ -1,6 +1,8 @@
 """What a search may show of an outgoing mail without its subject and body: its recipients and the server's reply."""
 
 import re
+from collections.abc import Iterable
+from contextlib import suppress
 from email.utils import parseaddr
 from typing import Final
 
@@ -30,7 +32,7 @@ class Envelope(Struct):
 
     @property
     def recipients(self) -> list[str]:
-        return list(map(address_of, self.only)) or self.addressees
+        return as_addressed(self.only, self.addressees) or self.addressees
 
 
 def read_envelope(body: bytes) -> Envelope:
@@ -44,6 +46,18 @@ def read_envelope(body: bytes) -> Envelope:
 def address_of(mailbox: str) -> str:
     """Returns the address in a mailbox such as ``Ada <Ada@example.com>``, in lower case."""
     return parseaddr(mailbox)[1].lower()
+
+
+def as_addressed(recipients: Iterable[str], addressees: Iterable[str]) -> list[str]:
+    """Returns the addresses of an SMTP envelope as the mail's ``addressees`` spell them, and as people search for
+    them. SMTP has ``xn--mller-kva.example`` for ``müller.example``."""
+    spellings = {}
+    for address in map(address_of, addressees):
+        local_part, _, domain = address.rpartition("@")
+        if not domain.isascii():
+            with suppress(UnicodeError):
+                spellings[f"{local_part}@{domain.encode('idna').decode()}"] = address
+    return [spellings.get(address, address) for address in map(address_of, recipients)]
 
 
 def status_of(reply: str) -> str:

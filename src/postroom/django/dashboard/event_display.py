@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from postroom.base.formatting import first_line, format_payload, truncate
-from postroom.base.policy.error_groups import extract_exception, prefix_with_step
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step, public_bury_reason
 from postroom.base.text.printable import safe, safe_json, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
@@ -75,10 +75,12 @@ def _build_hit_row(hit: SearchHit, *, with_payload: bool, with_recipients: bool)
 
 
 def format_error(error: str, *, with_payload: bool) -> str:
-    """Returns an error's first line, or at most its type if the user may not see payloads."""
+    """Returns an error's first line, or only what cannot quote a payload if the user may not see those."""
     exception = extract_exception(error)
     if with_payload:
         return first_line(exception)
+    if reason := public_bury_reason(exception):
+        return reason
     info = ErrorInfo.from_stored(exception)
     class_name = info.type.rpartition(".")[2]
     if info.message and class_name[:1].isupper():

@@ -299,7 +299,16 @@ def _render(mail: Mail) -> tuple[str, list[str], bytes]:
     try:
         return render_for_smtp(QueuedMessage(mail))
     except _MALFORMED as error:
-        raise Bury(f"the mail is malformed: {error}") from error
+        raise Bury(f"the mail is malformed{_blame_recipient(mail)}: {error}") from error
+
+
+def _blame_recipient(mail: Mail) -> str:
+    """Returns a clause if a recipient's address is at fault. Those who may not read the mail get to see it."""
+    for recipient in filter(_is_malformed, [*mail.to, *mail.cc, *mail.bcc]):
+        local_part, _, _ = address_of(recipient).rpartition("@")
+        fault = "is invalid" if local_part.isascii() else "is not ASCII before the @"
+        return f", because a recipient's address {fault}"
+    return ""
 
 
 def _separate_malformed_addresses(mail: Mail) -> list[Mail]:

@@ -15,7 +15,7 @@ from django.dispatch import Signal
 
 from postroom import Bury, Drop, Retry, Worker, assign_queue, current_event
 from postroom.django.toolkit import Outage, on_primary
-from postroom.extend import StepReport, UnconfirmedRetry, count_unconfirmed, current_attempt
+from postroom.extend import StepReport, UnconfirmedRetry, as_addressed, count_unconfirmed, current_attempt
 from postroom.processors.breaker import Paused
 
 from .backend import has_several_mailers, publish
@@ -83,12 +83,12 @@ class MailWorker(Worker[Mail]):
         try:
             receipt = _send(mail)
         except Exception as error:
-            _report(recipients, _find_reply(error))
+            _report(mail, recipients, _find_reply(error))
             is_final = isinstance(error, Bury) or current_event().attempt >= emails.max_attempts
             if is_final and not isinstance(error, Outage):
                 self._send_signal(mail_refused, mail, recipients, reason=str(error))
             raise
-        _report(receipt.accepted, receipt.reply)
+        _report(mail, receipt.accepted, receipt.reply)
         # The other recipients have received the mail, so each refused one is retried in an event of its own.
         publish(receipt.remaining)
         if event.stored is not None:
@@ -139,9 +139,10 @@ def _send(mail: Mail) -> Receipt:
         raise Outage(str(pause), after=delay, lasted=pause.outage_seconds, hold=may_hold) from pause.__cause__
 
 
-def _report(recipients: Sequence[str], reply: str) -> None:
+def _report(mail: Mail, recipients: Sequence[str], reply: str) -> None:
     """Has the history keep the recipients that this attempt was for, and the server's reply."""
-    current_attempt().steps = StepReport(fields={"recipient": list(map(address_of, recipients))}, reply=reply)
+    addresses = as_addressed(recipients, [*mail.to, *mail.cc, *mail.bcc])
+    current_attempt().steps = StepReport(fields={"recipient": addresses}, reply=reply)
 
 
 def _find_reply(error: BaseException | None) -> str:
