@@ -15,19 +15,26 @@ class Site:
     """A site in a running web server.
 
     ``kind`` is ``uvicorn`` or a worker class of gunicorn. ``root`` is the path prefix that a proxy would add.
+    ``app`` is the module with the jobs.
     """
 
     def __init__(
-        self, stage: Stage, kind: str, root: str = "", flask_app: str = "tests.mount.sites:with_flask()"
+        self,
+        stage: Stage,
+        kind: str,
+        root: str = "",
+        flask_app: str = "tests.mount.sites:with_flask()",
+        app: str = "",
     ) -> None:
         (port,) = free_ports(1)
         self.kind, self.stage, self.url = kind, stage, f"http://127.0.0.1:{port}"
+        environment = {"POSTROOM_APP": app} if app else {}
         if kind == "uvicorn":
             flags = ["--factory", "tests.mount.sites:with_fastapi", "--port", str(port), "--root-path", root]
-            self.process = stage.start("-m", "uvicorn", *flags)
+            self.process = stage.start("-m", "uvicorn", *flags, **environment)
         else:
             flags = ["-k", kind, "-b", f"127.0.0.1:{port}", "--no-control-socket", flask_app]
-            self.process = stage.start("-m", "gunicorn", *flags, SCRIPT_NAME=root)
+            self.process = stage.start("-m", "gunicorn", *flags, SCRIPT_NAME=root, **environment)
             self.url += root  # gunicorn expects it in the path, and uvicorn does not
         stage.until(self._is_serving)
 
