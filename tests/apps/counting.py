@@ -9,5 +9,5 @@ from .acts import act
 
 
 @job(os.environ["QUEUE"], **json.loads(os.environ["OPTIONS"]))
-def run(do: str = "ok", n: str = "", key: str = "a") -> None:
-    act({"do": do, "n": n})
+def run(do: str = "ok", n: str = "", key: str = "a", seconds: float = 0) -> None:
+    act({"do": do, "n": n, "seconds": seconds})

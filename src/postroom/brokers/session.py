@@ -192,8 +192,9 @@ class Session(ABC):
 
     @abstractmethod
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
-        """Requeues events that have not started, at their original positions. This never raises
-        ``Delivery.returns`` above one, so it makes no event a suspect. Does not wait for the broker."""
+        """Requeues events that have not started, at their original positions. This does not count in
+        ``Delivery.returns``, so it makes no event a suspect. A broker that cannot store that counts at most one
+        return. Does not wait for the broker."""
 
     @property
     def in_hand_limit(self) -> InHandLimit | None:

@@ -72,6 +72,23 @@ def test_a_death_counts_as_a_return_and_a_restart_does_not(site: Site, broker: B
         restarting.close()
 
 
+@pytest.mark.medium
+def test_an_event_that_was_given_back_has_no_return_until_a_consumer_dies(
+    site: Site, broker: Broker, queue: str
+) -> None:
+    broker.publish(queue, [message()], 0, 30)
+    restarting = site.consumer()
+    deliveries = restarting.take(queue, 1)
+    restarting.unsubscribe(queue)
+    restarting.give_back(deliveries)
+    restarting.close()
+    dying = site.killable_consumer()
+    assert dying.take(queue, 1)[0].returns == 0
+    dying.crash()
+    site.skip_lease(dying)
+    assert site.consumer().take(queue, 1)[0].returns == 1
+
+
 def test_a_noted_start_reaches_the_next_consumer(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, [message(0), message(1)], 0, 30)
     consumer = site.consumer()

@@ -1,6 +1,7 @@
 """Notes keep what RabbitMQ cannot: a held event's new headers, and which of its returns followed a crash."""
 
 import hashlib
+import json
 import time
 from contextlib import closing
 
@@ -14,7 +15,7 @@ from postroom.brokers.connect import connect
 from testbed.scene import until
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, message, messages, new_queue
-from tests.core.consumer.simulated import on_simulated_rabbitmq
+from tests.core.consumer.simulated import on_simulated_rabbitmq, under_worker
 
 
 @pytest.fixture
@@ -133,6 +134,29 @@ def test_a_job_that_waits_through_many_restarts_is_no_suspect(simulated):
     assert until(lambda: len(simulated.ns()) == 30, 300, pause=2)
     assert simulated.ns("begin") == list(range(30))
     assert "warning" not in simulated.log().lower()
+
+
+@on_simulated_rabbitmq
+@under_worker
+@pytest.mark.parametrize("options", [{}, {"order_by": "key"}, {"limit": 8}], ids=["plain", "ordered", "limited"])
+@pytest.mark.medium
+def test_one_kill_after_a_restart_makes_no_suspect(simulated, options):
+    def start_worker():
+        start_count = len(simulated.ns("begin"))
+        declared = json.dumps({"concurrency": 8, "prefetch": 32, **options})
+        worker = simulated.consumer(app="tests.apps.counting", QUEUE="book", OPTIONS=declared)
+        simulated.until(lambda: len(simulated.ns("begin")) >= start_count + 8, 120)
+        return worker
+
+    for n in range(64):
+        headers = {h.KEY: str(n % 8)} if "order_by" in options else {}
+        simulated.publish("book", {"do": "wait", "seconds": 10, "n": str(n)}, headers=headers)
+    assert simulated.stop(start_worker()) == 0
+    start_worker().kill()
+    start_worker()
+    assert "is suspected" not in simulated.log()
+    starts = [effect["at"] for effect in simulated.effects("begin")[-8:]]
+    assert max(starts) - min(starts) < 10
 
 
 @on_simulated_rabbitmq

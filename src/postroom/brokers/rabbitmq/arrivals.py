@@ -98,7 +98,7 @@ class Arrivals:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SHARDS_TIMEOUT):
                     await share.declared.wait()
-        await self._notes.release([delivery])  # The copy has the same notes.
+        await self._notes.release_to_copy(delivery)
         headers = {h.LIMIT_KEY: "", **delivery.message.headers}
         try:
             await self._copies.replace(delivery, headers, topology.target(delivery.queue, headers), 0.0)

@@ -5,7 +5,8 @@ into it. Only redelivered events are looked up, so an event that succeeds at its
 
 A note also has the ``returns`` of the next delivery. RabbitMQ's own count is no evidence of a crash, because it
 includes restarts and commands that only look. So a session notes one more return when it receives an event again, and
-takes that back before it returns the event by choice. An event that is redelivered without a note has one return.
+takes that back before it returns the event by choice. An event that is redelivered without a note has one return, so
+a session also notes that there is none when it returns a first delivery by choice.
 
 All queues share one stream, except those that record every start, whose many notes would push the others out.
 """
@@ -114,13 +115,28 @@ class Notes:
             await self.write([delivery for delivery in deliveries if self.note(delivery, delivery.message.headers)])
 
     async def release(self, deliveries: Iterable[Delivery]) -> None:
-        """Notes that this session is about to return these events by choice. Skips those without a note."""
-        noted = [delivery for delivery in deliveries if delivery in self._notes]
+        """Notes that this session is about to return these events by choice, so that this counts as no return. If it
+        is cancelled, the events stay among the ``held`` ones."""
+        released = [delivery for delivery in deliveries if delivery in self._notes or _would_gain_return(delivery)]
+        if not released:
+            return
         notes = {}
-        for delivery in noted:
-            notes[_key(delivery)] = Note(delivery.returns, self._notes.pop(delivery).changes)
-        if notes:
-            await self._store(noted[0].queue, notes, RELEASE_TIMEOUT)
+        for delivery in released:
+            changes = self._notes[delivery].changes if delivery in self._notes else {}
+            notes[_key(delivery)] = self._notes[delivery] = Note(delivery.returns, changes)
+        # An event that is left with a single return only has its next start noted, which is not worth a warning.
+        is_needed = any(note.returns or note.changes for note in notes.values())
+        await self._store(released[0].queue, notes, RELEASE_TIMEOUT, warns=is_needed)
+        for delivery in released:
+            self._notes.pop(delivery, None)
+
+    async def release_to_copy(self, delivery: Delivery) -> None:
+        """Notes that a copy, which has the same notes, is about to replace the event. Nobody looks them up at its
+        first delivery, so they must count the return of a crash during that."""
+        note = self._notes.pop(delivery, None)
+        if note is not None:
+            notes = {_key(delivery): Note(max(1, delivery.returns), note.changes)}
+            await self._store(delivery.queue, notes, RELEASE_TIMEOUT)
 
     @property
     def held(self) -> list[Delivery]:
@@ -134,12 +150,13 @@ class Notes:
             return False
         return await self._store(deliveries[0].queue, notes, TIMEOUT)
 
-    async def _store(self, queue: str, notes: dict[str, Note], timeout: float) -> bool:
+    async def _store(self, queue: str, notes: dict[str, Note], timeout: float, *, warns: bool = True) -> bool:
         try:
             async with asyncio.timeout(timeout):
                 await self._stream(queue).write_notes(notes)
         except (BrokerError, SettingsError, TimeoutError) as error:
-            self._warn(queue, error)
+            if warns:
+                self._warn(queue, error)
             return False
         return True
 
@@ -203,9 +220,20 @@ class Notes:
         log.warning(text, stream, why, effect, advice)
 
 
+def _would_gain_return(delivery: Delivery) -> bool:
+    """Returns whether this is a first delivery, whose redelivery counts as a return unless a note denies that."""
+    is_first = not delivery.tag.returns and not delivery.returns
+    return is_first and not records_starts(delivery.queue) and _is_recognizable(delivery) and _is_held(delivery)
+
+
+def _is_recognizable(delivery: Delivery) -> bool:
+    """Returns False for an event without an id or a time, which differs at each delivery."""
+    return delivery.named and not isinstance(delivery.message, messages.UndatedMessage)
+
+
 def _apply_notes(delivery: Delivery, contents: StreamContents) -> None:
     message = delivery.message
-    if not delivery.named or isinstance(message, messages.UndatedMessage):  # It differs at each delivery.
+    if not _is_recognizable(delivery):
         _assume_notes(delivery, may_have_started=False)
         delivery.keeps_notes = False
         return

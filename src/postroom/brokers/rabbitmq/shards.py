@@ -125,6 +125,9 @@ class Shard(RabbitMQSubscription):
         if self._deadline is None:
             self._deadline = asyncio.get_running_loop().call_later(STANDBY_TIMEOUT, self.give_up)
 
+    def _find_unstarted(self) -> list[Delivery]:
+        return super()._find_unstarted() + self._kept + self._waiting
+
     async def _leave(self, channel: Channel) -> None:
         """Waits until the shard has all acknowledgements (see ``Channel.close``), and cancels the consumer of urgent
         events. Cancelling the shard's own consumer would requeue its deliveries in flight ahead of the rest, so this

@@ -535,11 +535,16 @@ class RabbitMQSubscription:
         notes = self._owner.notes
         try:
             await self._leave(channel)
-            await notes.release([delivery for delivery in notes.held if delivery.tag.channel is channel])
+            noted = [delivery for delivery in notes.held if delivery.tag.channel is channel]
+            await notes.release({*noted, *self._find_unstarted()})
             self._clear()
             await channel.close()
         except BrokerError:
             return  # the channel is closed anyway
+
+    def _find_unstarted(self) -> list[Delivery]:
+        """Returns the deliveries in hand that the listener has given back, or has never got."""
+        return self._returning + self._unexamined
 
     async def _leave(self, channel: Channel) -> None:
         """Cancels the AMQP consumers before the channel is closed (see ``Channel.close``)."""
