@@ -82,6 +82,10 @@ class Listener(Protocol):
     def on_reconnect(self) -> None:
         """Called after each reconnection, once the subscriptions are restored."""
 
+    async def forward_outboxes(self) -> None:
+        """Awaited after an outage, before the session subscribes, by a broker that no transaction can write to.
+        Returns when the broker has what was committed meanwhile, or after a deadline."""
+
     def on_lease_extended(self, exclusive_until: float) -> None:
         """Called when the session has reconnected in time to keep its events, which it will deliver again.
         ``exclusive_until`` extends the ``Session.exclusive_until`` of the loss."""

@@ -55,6 +55,10 @@ class Connection:
             frames.append(_frame(spec.FRAME_BODY, channel, body[start : start + MAX_PAYLOAD]))
         self._write(b"".join(frames))
 
+    def cut(self) -> None:
+        self._end()
+        self._sock.close()
+
     def _write(self, data: bytes) -> None:
         if self._sock.end.peer.holders:
             self._sock.send(data)

@@ -62,7 +62,7 @@ class Queue:
     def __init__(self, server: Server, name: str, arguments: dict[str, Any]) -> None:
         self.name = name
         self.arguments = arguments
-        self.owner: object = None
+        self.owner: Any = None
         self.auto_delete = False
         self.consumers: list[Consumer] = []
         self.deliveries: Counter[str] = Counter()

@@ -56,6 +56,11 @@ class Server:
         """Returns how often the queue has handed out each message id, also to a consumer that was just cancelled."""
         return self.queue(name).deliveries
 
+    def disconnect_workers(self) -> None:
+        """Cuts the connections on which workers consume, each of which owns a queue for its notices."""
+        for connection in [queue.owner for queue in self.queues.values() if queue.owner is not None]:
+            connection.cut()
+
     def new_name(self, prefix: str) -> str:
         return f"{prefix}{next(self._numbers)}"
 

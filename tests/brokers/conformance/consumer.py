@@ -228,6 +228,9 @@ class _Listener:
         with self._recording() as consumer:
             consumer.rewinds += 1
 
+    async def forward_outboxes(self) -> None:
+        pass
+
     def on_reconnect(self) -> None:
         with self._recording() as consumer:
             consumer._reconnect_count += 1

@@ -33,6 +33,8 @@ class Recorder:
     def on_disconnect(self, why: str) -> None:
         self._record("lost", why)
 
+    async def forward_outboxes(self) -> None: ...
+
     def on_reconnect(self) -> None:
         self._record("regained", "")
 

@@ -372,6 +372,8 @@ class ShardShare:
         link = self._owner.link
         while True:
             connection = link.connection
+            if connection is not None and self.must_join:  # Other sessions keep the shards meanwhile.
+                await self._owner.wait_for_outboxes(connection)
             if connection is not None and connection.alive and not connection.closing:
                 try:
                     async with joining if self.must_join else nullcontext():

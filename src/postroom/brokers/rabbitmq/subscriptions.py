@@ -53,6 +53,8 @@ class Subscriptions:
         self.notes = notes
         self.queues = queues
         self.by_name: dict[str, RabbitMQSubscription] = {}
+        self.has_had_outage = False  # and the listener has not forwarded its outboxes since
+        self._forwarding = asyncio.Lock()
         self._subscribing = asyncio.Semaphore(MAX_SUBSCRIBING)
         self._subscribing_keyed = asyncio.Semaphore(MAX_SUBSCRIBING_KEYED)
 
@@ -116,6 +118,8 @@ class Subscriptions:
             if subscription.unresponsive:
                 self._try_later(subscription)
             return  # the others are aligned after reconnecting
+        if subscription.wanted is not None:
+            await self.wait_for_outboxes(connection)
         if fresh and self._may_miss_shards(subscription.events_of):
             self.link.background.start(self._find_shards(subscription, connection))
         try:
@@ -150,6 +154,16 @@ class Subscriptions:
                 self.taken_back(subscription, channel, str(error))
             else:
                 self._try_later(subscription)
+
+    async def wait_for_outboxes(self, connection: AMQPConnection) -> None:
+        """After an outage, waits until the listener has forwarded its outboxes, or this connection is lost too. They
+        may have the replacements and cancellations of events that have become due meanwhile."""
+        async with self._forwarding:
+            if self.has_had_outage and connection.alive:
+                forwarding = self.link.background.start(self.listener.forward_outboxes())
+                await asyncio.wait([forwarding, connection.lost], return_when=asyncio.FIRST_COMPLETED)
+                forwarding.cancel()
+                self.has_had_outage = not connection.alive
 
     def _semaphore_for(self, subscription: RabbitMQSubscription) -> asyncio.Semaphore:
         """Returns the semaphore that limits how many subscriptions start at once. Queues with keys have their own,

@@ -20,6 +20,7 @@ from .recoveries.factory import Recoveries
 from .schedules.schedule_publisher import SchedulePublishers
 from .session.answers import QuestionResponder
 from .session.listener import SessionListener
+from .session.outbox_forwarder import DrainOutboxes, OutboxForwarder
 from .session.pause_log import PauseLog
 from .session.served_queues import ServedQueues
 from .session.subscriptions import Subscriptions
@@ -33,6 +34,7 @@ class ConsumerParts:
 
     ``executors`` is None if handlers run in this process. ``report`` answers requests for the status of queues.
     ``hooks`` are called when an event is buried, and ``moment`` supplies the time and the random number of a verdict.
+    ``drain_outboxes`` is None in a test, whose events no relay forwards.
 
     The caller takes the parts that it needs, and neither keeps this object nor passes it on. In that way, each class
     names its collaborators in its signature.
@@ -48,6 +50,7 @@ class ConsumerParts:
         *,
         connection_name: str = "",
         executors: Executors | None = None,
+        drain_outboxes: DrainOutboxes | None = None,
         report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
@@ -114,6 +117,7 @@ class ConsumerParts:
             subscriptions=self.subscriptions,
             recoveries=self._recoveries,
             answers=responder,
+            outboxes=None if drain_outboxes is None else OutboxForwarder(self.queues, drain_outboxes),
         )
 
         self.schedules = SchedulePublishers(broker, missed_ticks.is_blocked)

@@ -231,6 +231,7 @@ class Consumer:
             self._hooks,
             connection_name=connection_name,
             executors=executors,
+            drain_outboxes=executors.drain_outboxes,
             report=self._reports,
         )
         self._session = parts.session

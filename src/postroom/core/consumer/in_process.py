@@ -65,7 +65,7 @@ def run(
 
     declarations = wait(without_foreign_queues(broker, declarations, declared.project))
     log.keep_history(broker, declared, declarations)
-    consumer = InlineConsumer(broker, loop, wait, log)
+    consumer = InlineConsumer(broker, loop, wait, log, drain_outboxes=_drain_outboxes)
     consumer.accept_slot_offers()
     streams = sys.stdout, sys.stderr
     serving_context = around_serving([queue.name for queue in declarations])

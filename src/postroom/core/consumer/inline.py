@@ -33,6 +33,7 @@ from .cycle.settlement import current_moment
 from .planning.planner import plan_inline
 from .queue_state import QueueState
 from .recording.log import ConsumerLog, describe_event
+from .session.outbox_forwarder import DrainOutboxes
 from .sizing.size import PoolSize
 from .state.in_flight import InFlightEvent, InFlightState
 
@@ -63,9 +64,11 @@ class InlineConsumer:
         wait: Callable[[Coroutine[Any, Any, Any]], Any],
         log: ConsumerLog,
         moment: Callable[[], Moment] = current_moment,
+        *,
+        drain_outboxes: DrainOutboxes | None = None,
     ) -> None:
         self.reports: dict[str, OutcomeReport] = {}
-        parts = ConsumerParts(broker, loop, "in-process", log, self, moment=moment)
+        parts = ConsumerParts(broker, loop, "in-process", log, self, drain_outboxes=drain_outboxes, moment=moment)
         self.schedules = parts.schedules
         self.until_empty = parts.until_empty
         self.settlement = parts.settlement

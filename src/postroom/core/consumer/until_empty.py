@@ -26,6 +26,7 @@ from .cycle.settlement import Settlement
 from .queue_selection import abbreviate_names
 from .queue_state import QueueState
 from .schedules.schedule_publisher import SchedulePublishers
+from .session.outbox_forwarder import DrainOutboxes
 from .state.in_flight import InFlightEvents
 
 log = logging.getLogger("postroom")
@@ -36,8 +37,6 @@ CHECK_INTERVAL: Final = 0.25  # seconds; a delivery that was on its way during o
 COPY_CHECK_INTERVAL: Final = 1.0  # seconds
 RETURN_MARGIN: Final = 1.5  # seconds by which a postponed event may be late; RabbitMQ rounds delays up
 
-DrainOutboxes = Callable[[list[str]], Awaitable[str]]
-"""Publishes the outboxes' rows for these queues. Returns why that has failed, or an empty string."""
 FindUnserved = Callable[[], Awaitable[list[str]]]
 """Returns the other queues that have ready events and no consumer. Raises PostroomError and TimeoutError."""
 

@@ -1,4 +1,4 @@
-"""Empties the outboxes for some queues and returns, for ``worker --until-empty``."""
+"""Empties the outboxes for some queues and returns, for ``worker --until-empty`` and after an outage of RabbitMQ."""
 
 from collections.abc import Collection
 from contextlib import closing, suppress

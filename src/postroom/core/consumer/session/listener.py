@@ -15,6 +15,7 @@ from postroom.core.consumer.recoveries.factory import Recoveries
 from postroom.core.consumer.state.in_flight import InFlightEvents
 
 from .answers import QuestionResponder
+from .outbox_forwarder import OutboxForwarder
 from .pause_log import PauseLog
 from .subscriptions import Subscriptions
 
@@ -48,6 +49,7 @@ class SessionListener:
         subscriptions: Subscriptions,
         recoveries: Recoveries,
         answers: QuestionResponder,
+        outboxes: OutboxForwarder | None,
     ) -> None:
         self._session = session
         self._queues = queues
@@ -58,6 +60,7 @@ class SessionListener:
         self._subscriptions = subscriptions
         self._recoveries = recoveries
         self._answers = answers
+        self._outboxes = outboxes
 
     def on_deliveries(self, deliveries: list[Delivery]) -> None:
         for name in {delivery.queue for delivery in deliveries}:
@@ -104,6 +107,10 @@ class SessionListener:
         """Forgets the queue's waiting events, because the broker will redeliver them."""
         queue.recovery.note_outage()
         queue.clear()
+
+    async def forward_outboxes(self) -> None:
+        if self._outboxes is not None:
+            await self._outboxes.forward()
 
     def on_reconnect(self) -> None:
         log.warning("the broker is back")
