@@ -110,6 +110,9 @@ class Listener(Protocol):
     def on_resume(self, queue: str) -> None:
         """Called when the queue's pause or hold has ended. Deliveries continue automatically."""
 
+    def count_free_slots(self, queue: str) -> int:
+        """Returns how many more events of the queue the listener could start now, for ``Session.transfer_keys``."""
+
     def on_question(self, question: Question) -> Answer:
         """Returns this consumer's answer to ``Broker.ask``. For a ``CancelQuestion``, it first tries to cancel the
         event."""
@@ -237,6 +240,13 @@ class Session(ABC):
         because it waits for their limit or for room in the prefetch. For each waiting event it returns at most one,
         the earliest in the list. Raises BrokerError. Only a broker with ``other_processes`` must implement it."""
         return []
+
+    async def transfer_keys(  # noqa: B027 - optional
+        self, queue: str, startable: Sequence[Delivery], running: Sequence[Delivery], busy_slots: int
+    ) -> None:
+        """Moves limit keys to a session that has more room for them, if there is one, and recalls their events. The
+        ``startable`` events wait only for a slot. ``running`` are the queue's events in slots, and ``busy_slots``
+        counts those of all queues. Only a broker that does not keep lines must implement it."""
 
     @abstractmethod
     async def shared(self, queue: str) -> bool:

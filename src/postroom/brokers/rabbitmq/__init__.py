@@ -8,6 +8,7 @@
   A ``window`` keeps a subscription within its prefetch, and ``census`` counts the workers behind the consumers.
 - ``notes`` keeps a held event's attempts, crashes and start in a ``note_stream``, for the next consumer.
 - ``shards`` divides a queue's keys among the sessions, and ``offers`` hands them over while events still run.
+  ``transfers`` moves them from a busy session to one that has room.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
 - ``absences`` remembers which optional queues do not exist, so that RabbitMQ's log stays quiet.
 - ``adoption`` has what is different on a queue that another program has declared.

@@ -10,13 +10,14 @@ from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.questions import CancelMode, CancelQuestion, ReportQuestion
 from postroom.brokers.session import Listener
 
-from . import absences, census, notices, offers
+from . import absences, census, notices, offers, transfers
 from .cancelled_events import CancelledEvent, CancelledEvents
 from .session_link import SessionLink
 from .shards import Shard, ShardShare
 from .subscriptions import Subscriptions
 
-_decode = msgspec.json.Decoder(census.Question | offers.Offer).decode
+_Message = census.Question | offers.Offer | transfers.RoomQuestion | transfers.Transfer
+_decode = msgspec.json.Decoder(_Message).decode
 
 
 class SessionNotices:
@@ -62,9 +63,23 @@ class SessionNotices:
         except msgspec.MsgspecError:  # It is for ``absences``, or from a later release.
             answer = self._link.absences.receive(body)
         else:
-            answer = self._on_offer(message) if isinstance(message, offers.Offer) else self._count_consumers(message)
+            answer = self._answer(message)
         if answer is not None and address:
             self._link.background.start(self._link.republisher.reply(address, "", Reply({}, answer), "a lookup"))
+
+    def _answer(self, message: _Message) -> bytes | None:
+        if isinstance(message, census.Question):
+            return self._count_consumers(message)
+        if isinstance(message, offers.Offer):
+            return self._on_offer(message)
+        queue = self._subscriptions.queues.get(message.queue)
+        if queue is None or queue.share is None or not queue.share.joined:
+            return None
+        if isinstance(message, transfers.RoomQuestion):
+            slots = self._listener.count_free_slots(message.queue) if queue.main.should_consume else 0
+            return msgspec.json.encode(transfers.Room(queue.share.id, slots))
+        is_accepted = message.share_id == queue.share.id and queue.share.accept_transfer(message.shards)
+        return b"{}" if is_accepted else None
 
     def _on_offer(self, offer: offers.Offer) -> bytes | None:
         """Handles the offer if it is of one of this session's shards, and returns any confirmation."""

@@ -9,6 +9,7 @@ A shard's urgent events are in a second queue, whose active consumer may be the 
 urgent events on only after a delivery from the shard itself has proved that it is the shard's active consumer.
 
 A session keeps the shard of an ordered queue until its running events have ended. For other queues, see ``offers``.
+Their shares also shift from a busy session to one that has room: see ``transfers``.
 
 Where accounts that may not create a queue cannot declare it passively either (RabbitMQ 4.2.6 and 4.3.0), one session
 may get all shards.
@@ -17,7 +18,8 @@ may get all shards.
 import asyncio
 import math
 import random
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
 from typing import Final
 
@@ -29,7 +31,7 @@ from postroom.base.wire.message import new_id
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
-from . import absences, delays, offers, topology
+from . import absences, delays, offers, topology, transfers
 from .amqp.connection import AMQPConnection, Channel, NotPermitted
 from .amqp.frames import Delivered
 from .connecting import backoffs
@@ -286,7 +288,7 @@ class Shard(RabbitMQSubscription):
             return False
         if not throttle.at_once:
             return True
-        if any(tag.number in self.windows.urgent.deliveries for tag in self._find_running()):
+        if self.is_urgent(self._find_running()):
             return False  # RabbitMQ would not count this session as a consumer of the shard itself.
         with suppress(BrokerError):
             _, sessions = await self._owner.link.count(channel.connection, topology.members(self.events_of))
@@ -295,6 +297,10 @@ class Shard(RabbitMQSubscription):
             _, consumers = await self._owner.link.count(channel.connection, self.queue)
             return consumers > 0 and await self._offer(channel, handover, is_vacant=False, reader_count=sessions)
         return False
+
+    def is_urgent(self, tags: Iterable[Tag]) -> bool:
+        """Returns whether any of these deliveries has come from this shard's queue of urgent events."""
+        return any(tag.subscription is self and tag.number in self.windows.urgent.deliveries for tag in tags)
 
     async def _offer_until_drained(self, channel: Channel, handover: str) -> None:
         """Cancels the consumers and requeues the events that have not started. Until the running ones have ended, it
@@ -336,6 +342,7 @@ class ShardShare:
     def __init__(
         self, main: RabbitMQSubscription, shards: list[Shard], prefetch: int, owner: SubscriptionOwner
     ) -> None:
+        self.id = new_id()
         self._main = main
         self.shards = shards
         self._prefetch = prefetch
@@ -343,7 +350,7 @@ class ShardShare:
         self._membership: Channel | None = None
         self._session_count = 0  # at the latest rebalancing
         self._vacancies = 0  # rebalancings in a row that have found a vacant shard, although this session had enough
-        self._surplus = 0  # shards that it keeps beyond its share until the number of sessions changes
+        self._surplus = 0  # shards that it keeps beyond its share, or below, until the number of sessions changes
         self.unresponsive = False  # the members queue has not answered, so the session does not join
         self._is_probing = False
         self.gets_delayed = False  # the delay queues can route directly to the shards
@@ -460,6 +467,35 @@ class ShardShare:
             shard.is_offered = True
             self._take(shard)
 
+    async def transfer(self, startable: Sequence[Delivery], running: Sequence[Delivery], busy_slots: int) -> None:
+        """Moves shards with ``startable`` events to a session that has more room for them. Raises BrokerError and
+        SettingsError."""
+        if self._session_count < 2:
+            return
+        connection = await self._owner.link.republisher.connection()
+        room = await transfers.find_room(connection, self._main.queue, self._session_count)
+        if room is None or room.share_id == self.id:
+            return
+        tags = [delivery.tag for delivery in running]
+        # A shard cannot be offered while one of its urgent events runs.
+        movable = {shard.queue: shard for shard in self.shards if shard.should_consume and not shard.is_urgent(tags)}
+        startable_counts = _count_by_shard(delivery for delivery in startable if _shard_of(delivery) in movable)
+        names = transfers.choose_shards(startable_counts, _count_by_shard(running), busy_slots, room.slots)
+        if names and await transfers.send(connection, transfers.Transfer(self._main.queue, room.share_id, names)):
+            self._surplus -= len(names)
+            for name in names:
+                movable[name].give_up()
+
+    def accept_transfer(self, names: list[str]) -> bool:
+        """Adds these shards to this session's share, and returns whether it could."""
+        shards = [shard for shard in self.shards if shard.queue in names]
+        if not self._main.should_consume or not all(shard.idle for shard in shards):
+            return False
+        self._surplus += len(shards)
+        for shard in shards:
+            self.accept(shard)
+        return True
+
     def receive(self, shard: Shard, offer: Offer) -> bool:
         """Handles an offer of the shard, and returns whether its sender has counted this session as a reader."""
         shard.predecessors.update(offer, asyncio.get_running_loop().time())
@@ -501,6 +537,7 @@ class ShardShare:
 
     async def _join(self, connection: AMQPConnection) -> None:
         members = topology.members(self._main.queue)
+        self._session_count = 0  # The others have seen the number change, and have reset their shares.
         async with self.declaring:
             await self._take_up_backlog(connection)
             self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
@@ -528,3 +565,11 @@ class ConsumedQueue(Struct):
     @property
     def parts(self) -> list[RabbitMQSubscription]:
         return [self.main, *self.shards]
+
+
+def _count_by_shard(deliveries: Iterable[Delivery]) -> Counter[str]:
+    return Counter(map(_shard_of, deliveries))
+
+
+def _shard_of(delivery: Delivery) -> str:
+    return str(delivery.tag.subscription.queue)

@@ -144,6 +144,9 @@ class InlineConsumer:
     def feed(self) -> None:
         self._wakeup.set()
 
+    def count_free_slots(self, queue: QueueState) -> int:
+        return 0  # Its one slot is no reason to move keys here.
+
     def isolate(self, suspect: InFlightEvent) -> bool:
         return False
 

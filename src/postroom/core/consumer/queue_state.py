@@ -44,6 +44,9 @@ class ServingPool(Protocol):
     def feed(self) -> None:
         """Starts the waiting events for which there is room."""
 
+    def count_free_slots(self, queue: QueueState) -> int:
+        """Returns how many more events of the queue could start now, if its limits allowed that."""
+
     def isolate(self, suspect: InFlightEvent) -> bool:
         """Takes over a suspect to run it alone. Returns False if there is no separate process for that."""
 

@@ -119,6 +119,11 @@ class Gate:
         such event, the earliest in the list."""
         return candidates[: len(self._queue.waiting)]
 
+    def find_startable(self, executor_events: Iterable[InFlightEvent]) -> list[InFlightEvent]:
+        """Returns the waiting events that the queue's limit and rate would let start beside those that executors
+        hold. Returns none for a queue without such limits."""
+        return []
+
     def started_alone(self, suspect: InFlightEvent) -> None:
         """Counts the start of a suspect, which has not passed ``take``."""
 

@@ -111,6 +111,11 @@ class KeyedGate(Gate):
             return super().find_blocking(candidates, executor_events)
         return self._limits.find_blocking(candidates, self._queue.waiting, executor_events)
 
+    def find_startable(self, executor_events: Iterable[InFlightEvent]) -> list[InFlightEvent]:
+        if self._limits is None:
+            return []
+        return self._limits.find_startable(self._queue.waiting, executor_events)
+
     def started_alone(self, suspect: InFlightEvent) -> None:
         if self._limits is not None:
             self._limits.count_start(suspect)

@@ -187,6 +187,19 @@ class RateLimits:
                 del unchosen[chosen]
         return [event for event in candidates if event not in unchosen]
 
+    def find_startable(
+        self, waiting: Iterable[InFlightEvent], running: Iterable[InFlightEvent]
+    ) -> list[InFlightEvent]:
+        """Returns the waiting events that their rates and limits would let start beside the ``running`` ones."""
+        now = time.monotonic()
+        running_counts = self._count_by_line(running)
+        startable_events = []
+        for event in waiting:
+            if self._next_start(event) <= now and self._is_below_limits(event, running_counts):
+                startable_events.append(event)
+                running_counts.update(line for line, _ in self._lines(event))
+        return startable_events
+
     def due_in(self, waiting: Iterable[InFlightEvent]) -> float | None:
         """Returns the seconds until the rate lets one of the events start, or None if it blocked none when
         ``start_next`` last looked. An event that has become due since then counts, or nothing would start it."""

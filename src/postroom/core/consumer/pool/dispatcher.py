@@ -139,6 +139,14 @@ class Dispatcher:
             return not queue.suspects.groups  # Leaving a queue would return its waiting suspect too.
         return queue.name in self._competing_queues and not self._size.has_room_for(queue) and self._wants_slot(queue)
 
+    def count_free_slots(self, queue: QueueState) -> int:
+        """Returns how many more slots the queue could get now."""
+        self._size.count_slots()
+        spare_slots = self._size.bounds(queue).total - self._size.count_held_slots(queue)
+        if queue.name in self._competing_queues:
+            spare_slots = min(spare_slots, self._size.count_free_slots(queue))
+        return max(0, spare_slots)
+
     def _wants_slot(self, queue: QueueState) -> bool:
         return self._size.count_held_slots(queue) < self._size.bounds(queue).total
 

@@ -382,6 +382,11 @@ class ExecutorPool:
         if "check" not in self._timers and self.size.needs_checks:
             self._check_soon()
 
+    def count_free_slots(self, queue: QueueState) -> int:
+        if not self.serving:
+            return 0
+        return self._room_beside_suspects(queue, self._dispatcher.count_free_slots(queue))
+
     def isolate(self, suspect: InFlightEvent) -> bool:
         self._quarantine.add_suspect(suspect)
         return True

@@ -20,6 +20,7 @@ from postroom.core.executor.protocol import Recall
 from .dispatcher import Dispatcher
 
 MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
+TRANSFER_AFTER: Final = 3.0  # seconds without a free slot; moving keys to another consumer takes about as long
 
 RunTimes = dict[ExecutorProcess, list[float]]
 """The seconds for which each of a queue's running events has run, by executor."""
@@ -50,6 +51,8 @@ class Rebalancer(Struct, frozen=True):
                 self._share_if_stalled(queue, run_times_by_queue.get(queue.name, {}))
         for queue in active_queues:
             self._yield_if_full(queue)
+            if queue.gate.owns_keys:
+                self._transfer_if_full(queue)
 
     def _recall_if_slow(self, queue: QueueState, run_times_by_executor: RunTimes) -> None:
         """Recalls the events that were sent ahead to an executor if they would wait there for over
@@ -86,9 +89,8 @@ class Rebalancer(Struct, frozen=True):
             self.subscriptions.share(queue, partial(self._recall, queue))
 
     def _yield_if_full(self, queue: QueueState) -> None:
-        """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
-        queue whose gate owns its keys stays while one of its events runs, because no other consumer could take over
-        that key."""
+        """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. For
+        a queue whose gate owns its keys, and of which an event runs, see ``_transfer_if_full``."""
         is_waiting = bool(queue.waiting) and self.dispatcher.is_full_for(queue)
         if is_waiting and queue.gate.owns_keys:
             is_waiting = not self.size.count_held_slots(queue)
@@ -100,6 +102,19 @@ class Rebalancer(Struct, frozen=True):
         elif now - max(queue.timing.served_at, queue.active_since) > interval:
             queue.timing.served_at = now  # The broker is asked only once in each interval.
             self.subscriptions.yield_if_shared(queue, partial(self.dispatcher.is_full_for, queue))
+
+    def _transfer_if_full(self, queue: QueueState) -> None:
+        """Offers the queue's keys to a consumer with more room, if it keeps getting fewer slots than its limits
+        allow."""
+        now = time.monotonic()
+        if not (queue.waiting and self.size.count_held_slots(queue) and self.dispatcher.is_full_for(queue)):
+            queue.timing.full_since = None
+        elif queue.timing.full_since is None:
+            queue.timing.full_since = now
+        elif now - queue.timing.full_since > TRANSFER_AFTER:
+            queue.timing.full_since = now
+            busy_slots = sum(sum(executor.workload.slots.values()) for executor in self.members)
+            self.subscriptions.transfer_keys(queue, busy_slots)
 
     def _recall(self, queue: QueueState) -> None:
         for executor in self.members:

@@ -141,5 +141,9 @@ class SessionListener:
         else:
             self._settlement.give_back(state.withdraw(lambda event: which(event.delivery)))
 
+    def count_free_slots(self, queue: str) -> int:
+        state = self._queues[queue]
+        return 0 if state.pool is None else state.pool.count_free_slots(state)
+
     def on_question(self, question: Question) -> Answer:
         return self._answers.answer(question)

@@ -141,6 +141,16 @@ class Subscriptions:
             self.yielded[queue] = None
             self.stop_taking(queue)
 
+    def transfer_keys(self, queue: QueueState, busy_slots: int) -> None:
+        """Starts a task that moves the keys whose events wait only for a slot to a consumer with more room. This one
+        has ``busy_slots`` for all queues."""
+        assert self._executors is not None
+        running_events = self._executors.events(queue.name)
+        startable = [event.delivery for event in queue.gate.find_startable(running_events)]
+        if startable:
+            running = [event.delivery for event in running_events]
+            self._settlement.tasks.start(self._session.transfer_keys(queue.name, startable, running, busy_slots))
+
     def take_again(self, queue: QueueState) -> None:
         """Subscribes again to a queue that was left to other consumers."""
         if queue in self.yielded:

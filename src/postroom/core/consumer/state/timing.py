@@ -20,6 +20,7 @@ class Timing:
         tally: The counts from which the queue's throughput is calculated.
         stall_timeout: The seconds without progress after which waiting events are offered to other consumers.
         served_at: The last time at which an event started, or none waited for a thread.
+        full_since: The time since which events of its keys have run and waited, without a free slot for more.
         had_long_limit: Whether an event has come with a long time limit of its own.
     """
 
@@ -28,6 +29,7 @@ class Timing:
         self.tally = prefetch.ThroughputTally(since)
         self.stall_timeout = prefetch.HELD_SECONDS
         self.served_at = since
+        self.full_since: float | None = None
         self.had_long_limit = False
         self._key_header = ""
         self._key_tallies: dict[str, prefetch.ThroughputTally] = {}
