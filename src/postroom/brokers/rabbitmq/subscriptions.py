@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import nullcontext
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from postroom.base.policy.key_rules import KeyRules, Throttle
 from postroom.base.wire.reserved_names import ALL_QUEUES
@@ -161,7 +161,8 @@ class Subscriptions:
         async with self._forwarding:
             if self.has_had_outage and connection.alive:
                 forwarding = self.link.background.start(self.listener.forward_outboxes())
-                await asyncio.wait([forwarding, connection.lost], return_when=asyncio.FIRST_COMPLETED)
+                endings: list[asyncio.Future[Any]] = [forwarding, connection.lost]
+                await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
                 forwarding.cancel()
                 self.has_had_outage = not connection.alive
 

@@ -85,6 +85,7 @@ def test_what_was_committed_during_an_outage_wins_over_the_old_jobs(stage, rabbi
 @pytest.mark.parametrize(
     ("seconds", "problem", "warning"),
     [(10, "", ""), (0, "the database is down", "the database is down"), (1000, "", "that is taking too long")],
+    ids=["slow", "failing", "hanging"],
 )
 def test_jobs_wait_for_the_outbox_for_at_most_30_seconds(simulated, monkeypatch, seconds, problem, warning):
     def drain_outboxes(queues):
