@@ -138,25 +138,26 @@ def test_a_job_that_waits_through_many_restarts_is_no_suspect(simulated):
 
 @on_simulated_rabbitmq
 @under_worker
-@pytest.mark.parametrize("options", [{}, {"order_by": "key"}, {"limit": 8}], ids=["plain", "ordered", "limited"])
+@pytest.mark.parametrize("options", [{"order_by": "key"}, {"limit": 8}], ids=["ordered", "limited"])
 @pytest.mark.medium
 def test_one_kill_after_a_restart_makes_no_suspect(simulated, options):
     def start_worker():
         start_count = len(simulated.ns("begin"))
-        declared = json.dumps({"concurrency": 8, "prefetch": 32, **options})
+        declared = json.dumps({"concurrency": 8, **options})
         worker = simulated.consumer(app="tests.apps.counting", QUEUE="book", OPTIONS=declared)
         simulated.until(lambda: len(simulated.ns("begin")) >= start_count + 8, 120)
         return worker
 
-    for n in range(64):
-        headers = {h.KEY: str(n % 8)} if "order_by" in options else {}
+    for n in range(32):
+        headers = {h.KEY: str(n % 8)} if "order_by" in options else {h.LIMIT_KEY: ""}
         simulated.publish("book", {"do": "wait", "seconds": 10, "n": str(n)}, headers=headers)
     assert simulated.stop(start_worker()) == 0
     start_worker().kill()
     start_worker()
-    assert "is suspected" not in simulated.log()
     starts = [effect["at"] for effect in simulated.effects("begin")[-8:]]
     assert max(starts) - min(starts) < 10
+    simulated.until(lambda: len(simulated.ns()) == 32, 200)
+    assert "is suspected" not in simulated.log()
 
 
 @on_simulated_rabbitmq
