@@ -30,7 +30,7 @@ def check_deploy(args: Any) -> int:
         raise UsageError("run postroom check deploy once before a restart, without --cron and --cron-read")
     forecast = _forecast(args)
     if args.json:
-        print(json_line(_as_json(forecast)))
+        show(json_line(_as_json(forecast)))
     else:
         show("\n".join(_lines(forecast)))
     return forecast.level
