@@ -262,7 +262,7 @@ def test_a_finished_job_is_exported_from_the_history_and_runs_under_its_new_name
 @pytest.mark.slow
 def test_a_wrong_file_is_refused(shop: Shop) -> None:
     assert "none.json cannot be read" in shop.postroom("replay", "none.json", status=1)
-    assert "jobs.py is no exported job" in shop.postroom("replay", "jobs.py", status=1)
+    assert "jobs.py is not an exported job" in shop.postroom("replay", "jobs.py", status=1)
     exported = shop.export(shop.python("-c", "from jobs import *; print(receipt.enqueue(1))").strip())
     (shop.folder / "job.json").write_text(exported.replace('"receipt"', '"reciept"'))
     assert "no job or flow for the queue 'reciept'" in shop.postroom("replay", "job.json", status=1)

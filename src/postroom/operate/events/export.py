@@ -83,7 +83,7 @@ def parse_export(text: bytes, name: str) -> ExportedJob:
         exported = msgspec.convert(json.loads(text), ExportedJob)
     except (ValueError, RecursionError) as error:
         raise PostroomError(
-            f"{name} is no exported job ({error}): create one with postroom job ID --export"
+            f"{name} is not an exported job ({error}): create one with postroom job ID --export"
         ) from error
     if exported.format != FORMAT:
         raise PostroomError(f"Postroom {exported.postroom} has exported {name} in a newer format: upgrade Postroom")
