@@ -79,6 +79,20 @@ with transaction.atomic():
     export.enqueue()
 """
 
+FREEZE = """
+import contextlib, importlib, pkgutil
+
+import freezegun
+import postroom
+
+for module in pkgutil.walk_packages(postroom.__path__, "postroom.", onerror=lambda name: None):
+    if not module.name.endswith("__main__"):
+        with contextlib.suppress(Exception):  # Models need a project.
+            importlib.import_module(module.name)
+with freezegun.freeze_time("2031-03-03"):
+    pass
+"""
+
 # The traceback shows which imports have led to the module. The application cannot catch the exit.
 GUARD = """
 import os, sys, traceback
@@ -124,6 +138,14 @@ def test_the_system_checks_load_no_worker_no_operations_and_no_broker(tmp_path: 
 def test_an_enqueue_loads_no_worker_and_no_operations(tmp_path: Path, queue_per_task: bool) -> None:
     settings = f"TASKS['default']['OPTIONS'] = dict(queue_per_task={queue_per_task})"
     assert_not_imported(tmp_path, ENQUEUE, NOT_FOR_THE_WEB, settings=settings)
+
+
+def test_freezegun_can_resolve_every_lazy_import_without_settings() -> None:
+    environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+    process = subprocess.run(
+        [sys.executable, "-c", FREEZE], env=environment, capture_output=True, text=True, timeout=120
+    )
+    assert process.returncode == 0, process.stderr
 
 
 def test_the_system_checks_do_not_load_the_postgresql_broker(tmp_path: Path) -> None:

@@ -2,6 +2,9 @@
 
 Async code has two schemas: that of its task's ``DatabaseWrapper``, which runs no query, and that of the thread on
 which its queries run. The task's counts only if the application has changed it.
+
+The functions import django-tenants themselves, because it loads only in a project that is set up for it. Libraries
+such as freezegun would resolve a lazy import in any project.
 """
 
 import asyncio
@@ -13,9 +16,6 @@ from typing import Any, Final
 from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
-lazy from django_tenants.postgresql_backend.base import FakeTenant
-lazy from django_tenants.routers import TenantSyncRouter
-lazy from django_tenants.utils import get_tenant_model
 
 from postroom.base.system.contexts import uninherited
 
@@ -70,8 +70,14 @@ def _schema_of(tenant_or_database: Any) -> str:
     return "" if schema == public_name() else schema
 
 
+def tenant_model() -> Any:
+    return apps.get_model(settings.TENANT_MODEL)
+
+
 def stand_in(schema: str) -> Any:
     """Returns a tenant that has only its schema's name, like that of ``schema_context``."""
+    from django_tenants.postgresql_backend.base import FakeTenant
+
     return FakeTenant(schema or public_name())
 
 
@@ -114,7 +120,7 @@ def _on_thread(tenant: Any) -> Iterator[None]:
 
 def is_per_tenant(app_label: str) -> bool:
     """Returns whether django-tenants gives tenants their own tables of this app."""
-    return any(TenantSyncRouter().app_in_list(app_label, names) for names in _apps_by_tenant_type().values())
+    return any(_is_listed(app_label, names) for names in _apps_by_tenant_type().values())
 
 
 def has_users_per_tenant() -> bool:
@@ -128,23 +134,28 @@ def schemas_of(app_label: str) -> list[str]:
     """Returns the schemas that have tables of this app. Without django-tenants, that is only ""."""
     if not is_per_tenant(app_label):
         return [""]
-    is_listed = TenantSyncRouter().app_in_list
     tenant_apps = _apps_by_tenant_type()
     with in_schema(""):
-        tenants = list(get_tenant_model()._base_manager.using(tenant_alias()).order_by("schema_name"))
+        tenants = list(tenant_model()._base_manager.using(tenant_alias()).order_by("schema_name"))
         existing = existing_schemas([tenant.schema_name for tenant in tenants if _schema_of(tenant)])
     schemas = [
         tenant.schema_name
         for tenant in tenants
-        if tenant.schema_name in existing and is_listed(app_label, tenant_apps.get(_type_of(tenant), ()))
+        if tenant.schema_name in existing and _is_listed(app_label, tenant_apps.get(_type_of(tenant), ()))
     ]
-    return ["", *schemas] if is_listed(app_label, _shared_apps()) else schemas
+    return ["", *schemas] if _is_listed(app_label, _shared_apps()) else schemas
 
 
 def existing_schemas(names: list[str]) -> set[str]:
     with connections[tenant_alias()].cursor() as cursor:
         cursor.execute("SELECT nspname FROM pg_catalog.pg_namespace WHERE nspname::text = ANY(%s::text[])", [names])
         return {name for (name,) in cursor.fetchall()}
+
+
+def _is_listed(app_label: str, app_names: Any) -> bool:
+    from django_tenants.routers import TenantSyncRouter
+
+    return bool(TenantSyncRouter().app_in_list(app_label, app_names))
 
 
 def _shared_apps() -> Any:

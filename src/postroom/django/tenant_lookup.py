@@ -13,12 +13,11 @@ from copy import deepcopy
 from typing import Any, Final
 
 from django.db import Error, connections
-from django_tenants.utils import get_tenant_model
 
 from postroom.base.system.suites import in_test_environment
 from postroom.extend import ServiceThread, gate
 
-from .schemas import existing_schemas, in_schema, stand_in, tenant_alias
+from .schemas import existing_schemas, in_schema, stand_in, tenant_alias, tenant_model
 
 log = logging.getLogger("postroom")
 
@@ -82,7 +81,7 @@ def _answer(lookups: list[_Lookup]) -> None:
 
 def _query(schemas: Collection[str]) -> dict[str, Any]:
     with in_schema(""):
-        rows = get_tenant_model()._base_manager.using(tenant_alias()).filter(schema_name__in=schemas)
+        rows = tenant_model()._base_manager.using(tenant_alias()).filter(schema_name__in=schemas)
         tenants = {tenant.schema_name: tenant for tenant in rows}
         return {schema: tenants.get(schema) or stand_in(schema) for schema in existing_schemas([*schemas])}
 

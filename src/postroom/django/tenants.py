@@ -13,7 +13,7 @@ from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.extend import Attempt, ContextGone, Extension, Handler, current, role_of, running
 
 from .schemas import as_tenant, job_tenant, public_name, schema_chosen_by_task, selected_schema, stand_in
-lazy from .tenant_lookup import find_tenant, find_tenant_async
+from .tenant_lookup import find_tenant, find_tenant_async
 
 _of_async_call: Final[ContextVar[tuple[str, Attempt | None] | None]] = ContextVar("postroom_schema", default=None)
 """The caller's schema during a call such as ``aenqueue``, and the caller's attempt. It does not apply to a job that
