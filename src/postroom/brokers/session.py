@@ -216,6 +216,12 @@ class Session(ABC):
         return 0.0
 
     @property
+    def takeover_time(self) -> float:
+        """The seconds for which a new subscription may wait for ordered and limited events that another session has
+        held, although they are ready."""
+        return 0.0
+
+    @property
     def has_undelivered(self) -> bool:
         """Whether the session holds events that the listener has not seen, and that the broker does not count as
         ready, such as one that it moves to another place."""

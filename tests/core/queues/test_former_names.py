@@ -125,6 +125,14 @@ def test_the_calls_of_renamed_and_moved_jobs_run_and_are_found_by_their_ids(anyw
 
 
 @pytest.mark.slow
+def test_a_backlog_behind_the_limit_of_a_former_name_is_forwarded(anywhere):
+    run(anywhere, OLD, 'for _ in range(100): JOBS["renamed"].enqueue(1)')
+    start_worker(anywhere)
+    anywhere.until(lambda: len(anywhere.ns()) >= 100)
+    assert len({effect["id"] for effect in anywhere.effects("end")}) == len(anywhere.ns()) == 100
+
+
+@pytest.mark.slow
 def test_a_renamed_flow_finishes_with_the_calls_of_its_renamed_jobs(anywhere):
     run(anywhere, OLD, 'books.with_options(job_id="march").enqueue(10); ids["doomed"] = approval.enqueue()')
     old_worker = anywhere.fork("-m", "postroom", "worker", "--app", APP, "--exclude", "held")

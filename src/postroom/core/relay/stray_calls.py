@@ -196,26 +196,37 @@ def forward_events(broker: Broker, source: str, target: str) -> int:
 
 
 async def _forward_batch(broker: Broker, source: str, redirect: Redirect) -> int:
+    """Forwards the events that are ready, up to BATCH_SIZE. They may come in several parts: RabbitMQ delivers only a
+    few with a key, until those are acknowledged."""
     timeout = settings().publish_timeout
+    expected = min(broker.figures(source).ready, BATCH_SIZE)
     receiver = _DeliveryCollector()  # type: ignore[abstract]  # The other callbacks are meant to do nothing.
     session = broker.session(asyncio.get_running_loop(), receiver, f"forwarder of {source}")
     try:
         await asyncio.wait_for(session.open(), timeout)
         session.subscribe(source, BATCH_SIZE)
-        with suppress(TimeoutError):  # Another worker has taken them.
-            await asyncio.wait_for(receiver.has_deliveries.wait(), DELIVERY_TIMEOUT)
-        session.unsubscribe(source)
-        batches: defaultdict[str, list[tuple[Delivery, Message]]] = defaultdict(list)
-        for delivery in receiver.deliveries:
-            if (redirected := redirect(delivery.message)) is None:
-                session.give_back([delivery])
-            else:
-                target, call = redirected
-                batches[target].append((delivery, call))
-        for target, batch in batches.items():
-            await asyncio.to_thread(broker.publish, target, [call for _, call in batch], 0, timeout)
-            session.ack([delivery for delivery, _ in batch])
-        return sum(map(len, batches.values()))
+        count = 0
+        is_last = False
+        while not is_last:
+            deliveries = await receiver.take(session.takeover_time + DELIVERY_TIMEOUT)
+            batches: defaultdict[str, list[tuple[Delivery, Message]]] = defaultdict(list)
+            staying = []
+            for delivery in deliveries:
+                if (redirected := redirect(delivery.message)) is None:
+                    staying.append(delivery)
+                else:
+                    target, call = redirected
+                    batches[target].append((delivery, call))
+            count += len(deliveries) - len(staying)
+            is_last = count >= expected or not deliveries or bool(staying)
+            if is_last:
+                session.unsubscribe(source)
+            if staying:
+                session.give_back(staying)
+            for target, batch in batches.items():
+                await asyncio.to_thread(broker.publish, target, [call for _, call in batch], 0, timeout)
+                session.ack([delivery for delivery, _ in batch])
+        return count
     finally:
         await session.close()
 
@@ -224,15 +235,24 @@ class _DeliveryCollector(Listener):
     """Collects a session's deliveries."""
 
     def __init__(self) -> None:
-        self.deliveries: list[Delivery] = []
-        self.has_deliveries = asyncio.Event()
+        self._deliveries: list[Delivery] = []
+        self._has_deliveries = asyncio.Event()
+
+    async def take(self, timeout: float) -> list[Delivery]:
+        """Waits for deliveries, and returns those that are new. None come if another worker has taken the events."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._has_deliveries.wait(), timeout)
+        self._has_deliveries.clear()
+        deliveries = self._deliveries
+        self._deliveries = []
+        return deliveries
 
     def on_deliveries(self, deliveries: list[Delivery]) -> None:
-        self.deliveries += deliveries
-        self.has_deliveries.set()
+        self._deliveries += deliveries
+        self._has_deliveries.set()
 
     def on_disconnect(self, why: str) -> None:
-        self.deliveries.clear()
+        self._deliveries.clear()
 
     def on_question(self, question: Question) -> Answer:
         return None
