@@ -11,7 +11,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
-from postroom.core.queues.former_names import stated_addresses
+from postroom.core.queues.former_names import former_queues, stated_addresses
 from postroom.core.queues.groups import declared_groups, expand_groups
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
@@ -19,7 +19,10 @@ from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
 def known_queues(broker: Broker) -> list[str]:
     """Returns the sorted names of the queues that the application declares or that exist in the broker."""
-    return sorted({queue.name for queue in registry.queues()} | set(broker.queues()))
+    names = {queue.name for queue in registry.queues()} | set(broker.queues())
+    if not broker.lists_queues and (former_names := former_queues()):
+        names.update(broker.queues_in_use(former_names))
+    return sorted(names)
 
 
 def existing_figures(broker: Broker, queues: list[str]) -> dict[str, Figures]:

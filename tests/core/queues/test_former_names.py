@@ -1,6 +1,7 @@
 """``formerly``, and jobs that move into or out of a shared queue."""
 
 import json
+import re
 from textwrap import dedent
 
 import pytest
@@ -195,3 +196,11 @@ def test_a_stored_schedule_and_a_dead_letter_of_the_old_name_run_the_new_job(sta
     start_worker(stage)
     command(stage, NEW, "dead", "requeue", "invoice", "--all")
     stage.until(lambda: set(stage.ns()) == {1, 2})
+
+
+@pytest.mark.slow
+def test_the_dead_letters_of_the_old_name_are_listed(anywhere):
+    run(anywhere, OLD, "charge.enqueue(1)")
+    anywhere.broker.add_dead("debit", [Message("failed", b'{"n": 2}', {}, 0.0)])
+    command(anywhere, NEW, "dead")
+    assert re.search(r"^debit +1 ", anywhere.log(), re.MULTILINE), anywhere.log()
