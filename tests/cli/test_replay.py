@@ -244,6 +244,20 @@ def test_a_child_flow_repeats_no_finished_step(shop: Shop) -> None:
 
 
 @pytest.mark.slow
+def test_a_renamed_child_flow_repeats_no_finished_step_in_a_replay_or_after_a_requeue(shop: Shop) -> None:
+    flow_id = shop.python("-c", "from jobs import *; print(ship.enqueue())").strip()
+    shop.postroom("worker", "--until-empty", broken="label-a")
+    shop.export(flow_id)
+    renamed = JOBS.replace("parcel", "package").replace(")\ndef package", ', formerly="parcel")\ndef package')
+    (shop.folder / "jobs.py").write_text(renamed)
+    replayed = steps_in(shop.postroom("replay", "job.json"))
+    shop.postroom("dead", "requeue", "ship", flow_id)
+    requeued = steps_in(shop.postroom("worker", "--until-empty"))
+    assert (replayed, requeued) == (["label-a"], ["label-a"])
+    assert "no dead letters" in shop.postroom("dead")
+
+
+@pytest.mark.slow
 def test_a_step_of_an_async_flow_has_no_time_limit(shop: Shop) -> None:
     shop.export(shop.python("-c", "from jobs import *; print(impatient.enqueue())").strip())
     output = shop.postroom("replay", "job.json")

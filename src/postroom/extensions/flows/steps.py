@@ -29,6 +29,7 @@ from postroom.extend import (
     find_assignment,
     find_queue,
     is_remote,
+    names_of_flow,
     nearest_priority,
     new_message,
     send_messages,
@@ -402,6 +403,17 @@ def publish(
         by_queue[queue].append(event)
     for queue, unsent in by_queue.items():
         retry_while_unavailable(partial(_send, queue, unsent))
+
+
+def to_begun_children(events: list[Outgoing], details: Details) -> list[Outgoing]:
+    """Returns the events of a step that is published again. A child flow that has been renamed since the step began
+    is addressed by its former name, because it has its checkpoints there."""
+    readdressed = []
+    for item, (queue, event) in enumerate(events, 1):
+        begun_in = details.child_queue(item)
+        is_renamed = begun_in not in ("", queue) and begun_in in names_of_flow(queue)
+        readdressed.append((begun_in if is_renamed else queue, event))
+    return readdressed
 
 
 def drop_dead_letters(events: list[Outgoing], seed: str, missing: Sequence[int]) -> None:
