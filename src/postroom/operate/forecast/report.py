@@ -145,7 +145,10 @@ class Forecast(Struct):
 def _fix(work: Work, example: str, obstacle: Obstacle) -> str:
     queue = obstacle.queue
     if obstacle.fault is Fault.FLOW_CHANGED:
-        return "Undo the change, or put it under run.patched, until these flows have ended."
+        return (
+            "If you have renamed the step's job, give it formerly=. Otherwise undo the change, or put it under "
+            "run.patched, until these flows have ended."
+        )
     if obstacle.fault is Fault.NOT_REPLAYED:
         return "Compare the code with the checkpoints: " + shell_command(t"postroom flows {queue} {example}")
     if obstacle.fault is Fault.JOB_GONE:
