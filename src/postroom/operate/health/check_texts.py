@@ -66,8 +66,10 @@ def describe_state(
             description = "Every job is failing."
             if find_failing_key(observation.failures):
                 description = f"One {key_noun(queue)} has only failing jobs. Others have succeeded recently."
-            attempts = describe_failed_attempts(find_constant_failures(observation.failures))
-            return f"{description} {attempts}", failures_command(queue, observation.dead, observation.delayed)
+            failures = find_constant_failures(observation.failures)
+            retry_count = 0 if all(failure.fate == "buried" for failure in failures) else observation.delayed
+            command = failures_command(queue, observation.dead, retry_count)
+            return f"{description} {describe_failed_attempts(failures)}", command
         case CheckState.NEEDS_NEWER_CODE:
             description = (
                 "Some jobs do not match the workers' code. The workers may still run an older release: if so, reload"

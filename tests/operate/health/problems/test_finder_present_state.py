@@ -2,6 +2,7 @@
 
 import importlib
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,11 +10,13 @@ from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.rabbitmq import delayed_events
 from postroom.operate import pauses
 from postroom.operate.events.audit import Actor
 from postroom.operate.health.delayed import DelayedCounter
 from postroom.operate.health.listing import list_queues_in_broker
 from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.health.problems.gone_events import MAX_SCANNED
 from tests.core.consumer.simulated import SimulatedStage, on_simulated_rabbitmq
 
 pytestmark = pytest.mark.medium
@@ -75,6 +78,31 @@ def test_an_alarm_ends_with_its_jobs_although_others_wait(simulated: SimulatedSt
 @on_simulated_rabbitmq
 def test_an_alarm_on_rabbitmq_ends_with_its_dead_letters(simulated: SimulatedStage) -> None:
     test_an_alarm_ends_with_its_jobs_although_others_wait(simulated, "buried")
+
+
+@on_simulated_rabbitmq
+def test_an_alarm_on_rabbitmq_ends_with_its_dead_letters_among_many_delayed_jobs(simulated: SimulatedStage) -> None:
+    importlib.import_module(APP).transfer.with_options(delay=3600).enqueue_many([(1,)] * (MAX_SCANNED + 1))
+    test_an_alarm_ends_with_its_jobs_although_others_wait(simulated, "buried")
+
+
+@on_simulated_rabbitmq
+def test_a_check_on_rabbitmq_reads_the_delayed_jobs_once_and_points_to_the_failed_ones(
+    simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invoice = importlib.import_module(APP).invoice
+    simulated.consumer("--queue", "invoice", app=APP)
+    invoice.enqueue_many([(True,)] * 3)
+    time.sleep(3)
+    read = Mock(wraps=delayed_events.delayed)
+    monkeypatch.setattr(delayed_events, "delayed", read)
+    (problem,) = problems(simulated, "invoice")
+    assert (problem.remedy, read.call_count) == ("postroom peek invoice --delayed", 1)
+
+    simulated.until(lambda: len(simulated.dead("invoice")) == 3)
+    read.reset_mock()
+    (problem,) = problems(simulated, "invoice")
+    assert (problem.remedy, read.call_count) == ("postroom dead list invoice", 0)
 
 
 @pytest.mark.parametrize("has_own_queue", [False, True])
