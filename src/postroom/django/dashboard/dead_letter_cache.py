@@ -18,6 +18,8 @@ from postroom.operate.events.time_range import ALL_TIME, TimeRange
 
 PAGE_TIMEOUT: Final = 0.2
 """Seconds that a page waits until the dead letters are read."""
+GROUP_TIMEOUT: Final = 10.0
+"""The same for a page that can show nothing without its group."""
 COOLDOWN_FACTOR: Final = 10
 """A queue's dead letters are not read again for this multiple of the time that reading them took."""
 MAX_TIME_RANGES: Final = 8
@@ -80,6 +82,19 @@ class DeadLetterCache:
         groups.sort(key=lambda group: group.latest.died or 0.0)
         groups.reverse()
         return groups
+
+    def find_group(self, letter_counts: Mapping[str, int], queue: str, error: str) -> LetterGroup | None:
+        """Returns one of the groups of ``get_groups``. If it is not cached, this waits longer for the scan."""
+
+        def look() -> LetterGroup | None:
+            groups = self.get_groups(letter_counts)
+            return next((group for group in groups if (group.queue, group.error) == (queue, error)), None)
+
+        group = look()
+        if group is None and self._scan is not None:
+            wait([self._scan], GROUP_TIMEOUT)
+            group = look()
+        return group
 
     def forget(self, queue: str) -> None:
         """Drops the cached groups of a queue whose dead letters have changed."""

@@ -143,9 +143,7 @@ def _render_group(
 ) -> HttpResponse:
     """Renders the page of a group of dead letters. ``problem`` says why ``edited_payload`` was refused."""
     monitor = get_monitor()
-    groups = monitor.dead_letters.within(time_range).get_groups(_count_dead_letters(queue))
-    groups_by_id = {group.error: group for group in groups if group.queue == queue}
-    group = groups_by_id.get(group_id)
+    group = monitor.dead_letters.within(time_range).find_group(_count_dead_letters(queue), queue, group_id)
     if group is None:
         if problem:
             show_notice(request, problem, is_warning=True)

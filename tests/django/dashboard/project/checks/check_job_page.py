@@ -1,6 +1,7 @@
 """Who may see and do what on the page of a job, and what its updates cost."""
 
 import re
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -12,6 +13,7 @@ from postroom.base.policy.report import HeldEventReport, RunningEventReport
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.core.runtime.runtime import broker
+from postroom.operate.events.dead import group_dead_letters
 
 __all__ = ["dashboard_site", "own_jobs", "root", "staff"]
 
@@ -140,3 +142,20 @@ def test_attempts_with_the_same_number_can_be_told_apart(root, postroom, capsys)
     call_command("postroom", "job", "transfer", job_id)
     assert "attempt 1 after requeue 2: succeeded" in capsys.readouterr().out
     assert f"Requeued 1 dead letter of transfer ({job_id})" in get_html(root, "/queues/audit/")
+
+
+def test_the_link_to_others_with_an_error_waits_for_a_slow_scan(root, postroom, own_jobs, monkeypatch):
+    @job
+    def refund() -> None:
+        raise Bury("no account")
+
+    def group_slowly(*arguments):
+        time.sleep(0.5)
+        return group_dead_letters(*arguments)
+
+    job_id = refund.enqueue()
+    postroom.drain(raises=False)
+    monkeypatch.setattr("postroom.django.dashboard.dead_letter_cache.PAGE_TIMEOUT", 0.0)
+    monkeypatch.setattr("postroom.django.dashboard.dead_letter_cache.group_dead_letters", group_slowly)
+    (link,) = re.findall(r'href="([^"]*)">See others', get_html(root, f"/queues/event/refund/?id={job_id}"))
+    assert "Edit and requeue" in get_html(root, link)
