@@ -84,7 +84,7 @@ class GoneEventFinder:
         return {queue: scan.gone_ids for queue, scan in self._scans.items() if scan.failed_ids == searches[queue].ids}
 
     def _can_scan(self, search: _Search) -> bool:
-        """Returns whether all events of the queue are delayed or dead, and those in question few enough to be read."""
+        """Returns whether all events of the queue are delayed or dead, and few enough to be read."""
         figures = search.state.figures_or_empty
         if figures.ready or figures.in_hand or search.state.retrying_in_consumers or figures.dead > MAX_SCANNED:
             return False
