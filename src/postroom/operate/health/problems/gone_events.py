@@ -9,9 +9,9 @@ from msgspec import Struct
 from postroom.base.policy.checks import are_gone
 from postroom.base.policy.failures import MANY_FAILURES, RecentFailure, failures_since_success
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import EventState
 from postroom.operate.health.listing import ListedQueue
 
 MAX_SCANNED: Final = 1000
