@@ -56,7 +56,17 @@ def test_several_consumers_are_judged_together() -> None:
 
 @pytest.mark.parametrize(
     ("successes", "failures", "are_few"),
-    [(297, 3, True), (1995, 5, True), (10, 3, False), (300, 60, False), (100_000, 99, True), (100_000, 100, False)],
+    [
+        (297, 3, True),
+        (1995, 5, True),
+        (10, 3, False),
+        (300, 60, False),
+        (5000, 99, True),
+        (5000, 100, False),
+        (19_880, 120, True),
+        (19_700, 300, False),
+        (1_000_000, 1000, False),
+    ],
 )
 def test_failures_after_a_batch_are_few_by_their_share(successes: int, failures: int, are_few: bool) -> None:
     consumer = FailureTracker()

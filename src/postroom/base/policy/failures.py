@@ -33,7 +33,10 @@ RECOVERED_BY: Final = 50
 """The seconds with only successes, or the consecutive successes, after which a handler no longer fails often."""
 JUST_SUCCEEDED: Final = 10.0
 """Seconds after a success in which a handler that fails often is not said to fail with every event."""
-MAX_BAD_EVENTS: Final = 100
+FEW_BAD_EVENTS: Final = 100
+BAD_SHARE: Final = 0.01
+"""Failed events in a row can be few only below that number, or below this share of the successes before them."""
+MAX_BAD_EVENTS: Final = 1000
 """From so many failed events in a row on, the handler is implicated however many have succeeded before them."""
 MAX_ERRORS: Final = 20
 MAX_FAILURE_SAMPLES: Final = 100
@@ -508,7 +511,9 @@ def are_few_bad_events(reports: Sequence[FailureReport]) -> bool:
     # Each consumer may have tried the same events, so the counts cannot be added.
     failed_count = max(len(failures), *(report.failed_count for report in reports))
     success_count = max(run.count for run in runs if run.seconds <= success_age + WINDOW)
-    return failed_count < min(MAX_BAD_EVENTS, HIGH_FAILURE_SHARE * (success_count + failed_count))
+    if failed_count >= HIGH_FAILURE_SHARE * (success_count + failed_count):
+        return False
+    return failed_count < min(max(FEW_BAD_EVENTS, BAD_SHARE * success_count), MAX_BAD_EVENTS)
 
 
 def failures_since_success(reports: Sequence[FailureReport]) -> list[RecentFailure]:
