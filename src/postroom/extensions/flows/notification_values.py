@@ -72,6 +72,7 @@ class NotificationType:
     no type that JSON can have."""
 
     def __init__(self, annotation: Any, flow: str) -> None:
+        self.annotation = annotation
         self.name = name_of(annotation)
         try:
             self._type = ANY if annotation in (Any, object) else ValueType(annotation)

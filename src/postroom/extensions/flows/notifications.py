@@ -25,6 +25,16 @@ class Notifications:
         self._journal = journal
         self._flow = f"{flow} {journal.id}"
         self._next_index: dict[str, int] = {}
+        self._types: list[NotificationType] = []  # An annotation need not be hashable.
+
+    def type_for(self, annotation: Any, flow: str) -> NotificationType:
+        """Returns the type for a wait. A loop gets the same one each time, because building it takes longer than
+        replaying the wait. Raises DeclarationError."""
+        for value_type in self._types:
+            if value_type.annotation == annotation:
+                return value_type
+        self._types.append(NotificationType(annotation, flow))
+        return self._types[-1]
 
     def last_seen(self, name: str) -> int:
         rows = self._journal.history.notifications.get(name)
