@@ -26,6 +26,7 @@ PARTS = (
 """The features and integrations. A module belongs to the first one that contains it."""
 APPS = "processors"
 MAY_EXTEND = {
+    "processors.durations": "the apps' settings take the same durations as all other options",
     "processors.erasing": "it is the extension of the apps",
     "processors.tasks": "it declares work as @job does",
     "processors.mailings": "only the attempt has the name of a job on a shared queue",

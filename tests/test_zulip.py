@@ -301,7 +301,7 @@ class Dropping(Failing):
 
 @assign_queue("batch")
 class Batch(LoopQueueProcessingWorker):
-    MAX_CONSUME_SECONDS = 0.2
+    MAX_CONSUME_SECONDS = "0.2s"
     batch_size = 5000
     sleep_delay = 0
     retry_failed_batches = True

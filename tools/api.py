@@ -63,11 +63,11 @@ OVERLOADED = ("result", "aresult")
 """The methods of ``Job`` that have only overloads, which Griffe omits."""
 
 ALIASES = {
-    "Duration": "float | timedelta",
+    "Duration": "float | str | timedelta",
     "JobState": "str",
     "Keep": "str",
     "QueueLike": "Queue | Job | str",
-    "Pause": "float | timedelta | datetime",
+    "Pause": "float | str | timedelta | datetime",
     "Missed": "str",
     "Every": "str | float | timedelta | ScheduleTimes",
     "JobStateOrPhase": "str",

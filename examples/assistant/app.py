@@ -90,7 +90,7 @@ async def mock_model(question: Question, fails: bool) -> AsyncIterator[str]:
         yield f"{word} "
 
 
-@job(fair_by="tenant", keep_results=86400, backoff=1)
+@job(fair_by="tenant", keep_results="1d", backoff=1)
 async def answer(tenant: str, question: Question) -> None:
     log.info("answering %r", question)
     fails = "flaky" in question.text and current_job().attempt == 1

@@ -68,6 +68,8 @@ To connect an ORM
     Before a lookup, ``publish_unrelayed`` lets it see what a test has enqueued.
     ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
     ``StatementWatch`` let a time limit cancel a statement.
+To take a ``Duration``
+    ``in_seconds`` and ``setting_in_seconds`` parse it, and ``DURATION_FORMS`` is the advice in an error.
 To work in batches
     A ``ServiceThread`` takes requests from other threads, each of which waits at a ``gate``.
 To interrupt async code
@@ -85,6 +87,7 @@ name is imported on first use, so a process loads only what it needs.
 # ruff: noqa: F401
 
 lazy from postroom.base.signals import UnconfirmedRetry
+lazy from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds, setting_in_seconds
 lazy from postroom.base.system.threads import ServiceThread, gate
 lazy from postroom.base.text.advice import DeclaredBy, OptionPlace
 lazy from postroom.base.wire.headers import count_unconfirmed

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final, TypeVar
 from postroom import extend
 from postroom.base.signals import Drop, TimeLimitReached
 from postroom.base.system.annotations import signature
+from postroom.base.system.durations import Duration, in_seconds
 from postroom.errors import DeclarationError
 
 __all__ = [
@@ -59,7 +60,7 @@ class QueueProcessingWorker(ABC):
         worker_num: The value of ``process_queue --worker_num``, or None.
     """
 
-    MAX_CONSUME_SECONDS: int | None = 30
+    MAX_CONSUME_SECONDS: Duration | None = 30
     PREFETCH = 100
     queue_name: str
     worker_num: int | None = None
@@ -92,7 +93,7 @@ class QueueProcessingWorker(ABC):
         ``InterruptConsumeError``.
 
         Args:
-            limit: ``MAX_CONSUME_SECONDS``.
+            limit: ``MAX_CONSUME_SECONDS``, in seconds.
             events: The payloads that were being handled.
             signal: Always ``SIGALRM``.
             frame: The frame that was interrupted.
@@ -113,7 +114,7 @@ class LoopQueueProcessingWorker(QueueProcessingWorker):
     """
 
     batch_size = 100
-    sleep_delay: float = 1
+    sleep_delay: Duration = 1
     retry_failed_batches: bool = False
 
     @abstractmethod
@@ -246,7 +247,8 @@ def _make_handler_class(processor_class: type[QueueProcessingWorker]) -> type:
         base = _BatchAdapter
         names += ["batch_size", "sleep_delay", "retry_failed_batches"]
     attributes = {name: getattr(processor_class, name) for name in names}
-    attributes.update(processor_class=processor_class, seconds_per_event=processor_class.MAX_CONSUME_SECONDS or 0)
+    seconds_per_event = in_seconds(processor_class.MAX_CONSUME_SECONDS) or 0
+    attributes.update(processor_class=processor_class, seconds_per_event=seconds_per_event)
     return type(processor_class.__name__, (base,), attributes)
 
 

@@ -146,7 +146,7 @@ def test_the_reference_of_job_has_the_true_defaults() -> None:
     for option in ("max_attempts", "backoff", "max_crashes"):
         assert re.search(rf"The default is {getattr(queue, option):g}\b", texts[option])
     options = HandlerOptions()
-    assert f"The default is {options.timeout:g}." in texts["timeout"]
+    assert f"The default is {options.timeout:g} seconds." in texts["timeout"]
     for option in ("burst", "steady"):
         warning, critical = getattr(options, option)
         assert f"The default is ({warning:g}, {critical:g})." in texts[option]

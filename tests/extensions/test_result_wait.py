@@ -170,7 +170,7 @@ def test_a_cancelled_or_expired_event_has_failed(postroom):
 
 
 @pytest.mark.parametrize(("declare", "said"), [
-    (lambda: returning(int, 1, keep_results=None), r"job 'make' keeps no result: .* @job\(keep_results=3600\)"),
+    (lambda: returning(int, 1, keep_results=None), r"job 'make' keeps no result: .* @job\(keep_results=.1h.\)"),
     (lambda: returning(int, 1, keep_results=None, queue="shared"), "job 'make' keeps no result"),
     (lambda: returning(str, "x" * (1 << 21)), "is done, but its result was not kept"),
     (lambda: returning(int, "one"), "its result was kept only as JSON: .* does not fit the annotation int"),
@@ -185,7 +185,7 @@ def test_a_result_that_cannot_be_given_says_why(postroom, declare, said):
 
 def test_wrong_arguments_are_refused(postroom):
     make = returning(int, 1)
-    with pytest.raises(PostroomError, match="give seconds or a timedelta"):
+    with pytest.raises(PostroomError, match="give seconds or a duration"):
         make.result(make.enqueue(), timeout=None)
     with pytest.raises(PostroomError, match="is not an id of job 'make'"):
         make.result("\0")

@@ -309,9 +309,9 @@ def test_the_mixin_advances():
     assert (result.testsRun, result.errors, result.failures) == (1, [], [])
 
 
-@pytest.mark.parametrize("duration", [-SECOND, float("inf"), float("nan"), "1d", START], ids=str)
+@pytest.mark.parametrize("duration", [-SECOND, float("inf"), float("nan"), "1w", START], ids=str)
 def test_a_wrong_duration_is_refused(postroom, duration):
-    with pytest.raises(PostroomError, match="give a timedelta or a number of seconds, zero or more"):
+    with pytest.raises(PostroomError, match=r"give seconds or a duration .*, zero or more"):
         postroom.advance(duration)
 
 

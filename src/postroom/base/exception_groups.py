@@ -47,6 +47,6 @@ def _patience(retry: BaseException) -> tuple[float, bool, bool]:
     """Orders retries by their delay, and then by how much they hold."""
     assert isinstance(retry, Retry)
     try:
-        return float(in_seconds(retry.after)), retry.hold == "queue", bool(retry.hold)
+        return in_seconds(retry.after) or 0.0, retry.hold == "queue", bool(retry.hold)
     except Exception:  # noqa: BLE001 - The application may have changed or left out these attributes.
         return 0.0, False, False

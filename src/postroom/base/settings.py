@@ -4,7 +4,6 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import timedelta
 from enum import StrEnum
 from importlib.util import find_spec
 from typing import Any, Final
@@ -13,6 +12,7 @@ from msgspec import Struct
 
 from postroom.errors import SettingsError
 
+from .system.durations import UNIT_SECONDS, setting_in_seconds
 from .url import masked, masked_url
 
 DEFAULT_BROKER = "sqlite:///postroom.db"
@@ -263,12 +263,13 @@ def _parse_history(value: object, source: str) -> str:
 
 
 def _parse_history_days(value: object, source: str) -> float:
-    with suppress(ValueError):
-        days = value / timedelta(days=1) if isinstance(value, timedelta) else float(str(value))
-        if 0 < days <= MAX_HISTORY_DAYS:
-            return days
+    day = UNIT_SECONDS["d"]
+    seconds = None if isinstance(value, bool) else setting_in_seconds(value, unit=day)
+    if seconds is not None and 0 < seconds <= MAX_HISTORY_DAYS * day:
+        return seconds / day
     raise SettingsError(
-        f"history_days from {source} is {value!r}: give a number above 0 and up to {MAX_HISTORY_DAYS}"
+        f"history_days from {source} is {value!r}: give a number above 0 and up to {MAX_HISTORY_DAYS}, or a duration"
+        ' such as "12h"'
     )
 
 

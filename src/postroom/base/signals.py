@@ -1,9 +1,8 @@
 """The exceptions by which a handler decides what happens to its event, and those that interrupt a handler."""
 
-from datetime import timedelta
 from typing import Literal
 
-from .system.durations import in_seconds
+from .system.durations import DURATION_FORMS, Duration, in_seconds
 
 MAX_RETRY_DELAY = 365 * 86400  # seconds
 
@@ -20,11 +19,11 @@ class Retry(Signal):
 
     Args:
         reason: Why the job must wait.
-        after: The delay, in seconds or as a ``timedelta``, up to a year.
+        after: The delay, up to a year.
         max_attempts: If given, the retry counts as a failed attempt, and the job becomes a dead letter after this
             many. Without it and ``retry_for``, no attempt is counted.
         retry_for: If given, the retry counts as a failed attempt, and the first retry that is due this long after the
-            job's first failure is the last. Give seconds or a ``timedelta``, up to a year.
+            job's first failure is the last. Give up to a year.
         hold: Whether the other jobs of its key wait for ``after`` too, on all workers. The key is that of
             ``limit_by`` or ``fair_by``, or else of ``order_by`` or ``unique_by``. A job without a key holds its
             whole queue, and so does ``hold="queue"``. Running jobs go on, and the hold also applies if this attempt
@@ -39,19 +38,19 @@ class Retry(Signal):
         self,
         reason: str = "",
         *,
-        after: float | timedelta,
+        after: Duration,
         max_attempts: int | None = None,
-        retry_for: float | timedelta | None = None,
+        retry_for: Duration | None = None,
         hold: bool | Literal["queue"] = False,
     ) -> None:
-        seconds: float = in_seconds(after)
-        if not 0 <= seconds <= MAX_RETRY_DELAY:
-            raise ValueError(f"Retry(after={after!r}): give seconds or a timedelta, from 0 to a year")
+        seconds = in_seconds(after)
+        if seconds is None or not 0 <= seconds <= MAX_RETRY_DELAY:
+            raise ValueError(f"Retry(after={after!r}): give {DURATION_FORMS}, from 0 to a year")
         if max_attempts is not None and max_attempts < 1:
             raise ValueError(f"Retry(max_attempts={max_attempts!r}): it must be at least 1")
-        period: float | None = in_seconds(retry_for)
-        if period is not None and not 0 < period <= MAX_RETRY_DELAY:
-            raise ValueError(f"Retry(retry_for={retry_for!r}): give seconds or a timedelta, above 0 and up to a year")
+        period = in_seconds(retry_for)
+        if retry_for is not None and (period is None or not 0 < period <= MAX_RETRY_DELAY):
+            raise ValueError(f"Retry(retry_for={retry_for!r}): give {DURATION_FORMS}, above 0 and up to a year")
         if isinstance(hold, str) and hold != "queue":
             raise ValueError(
                 f'Retry(hold={hold!r}): give True for the key of the job, or "queue" for its whole queue'
@@ -71,13 +70,16 @@ class Outage(Retry):
     Args:
         reason: What the service has answered.
         after: As for ``Retry``.
-        lasted: The seconds for which the outage has lasted.
+        lasted: For how long the outage has lasted.
         hold: As for ``Retry``.
     """
 
-    def __init__(self, reason: str, *, after: float, lasted: float, hold: bool = False) -> None:
+    def __init__(self, reason: str, *, after: Duration, lasted: Duration, hold: bool = False) -> None:
         super().__init__(reason, after=after, hold=hold)
-        self.lasted = lasted
+        seconds = in_seconds(lasted)
+        if seconds is None:
+            raise ValueError(f"Outage(lasted={lasted!r}): give {DURATION_FORMS}")
+        self.lasted = seconds
 
 
 class UnconfirmedRetry(Retry):

@@ -55,7 +55,7 @@ from postroom.operate.import_application import load_application
 
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError
-from .input import add_seconds, address
+from .input import add_seconds, address, duration
 from .verbs import typed
 lazy from .check_deploy import check_deploy
 
@@ -83,14 +83,14 @@ def add_arguments(parser: Any) -> None:
         "--burst",
         metavar="W,C",
         type=_parse_thresholds,
-        help="WARNING and CRITICAL thresholds for the estimated drain time of a new backlog, in seconds; by default "
-        "the job's own, or 120,240",
+        help="WARNING and CRITICAL thresholds for the estimated drain time of a new backlog; by default "
+        "the job's own, or 2m,4m",
     )
     parser.add_argument(
         "--steady",
         metavar="W,C",
         type=_parse_thresholds,
-        help="the same for an older backlog; by default the job's own, or 30,60",
+        help="the same for an older backlog; by default the job's own, or 30s,1m",
     )
     steady_after_help = "a backlog counts as a burst if the queue was empty within this time"
     add_seconds(parser, "--steady-after", CheckThresholds().steady_after, steady_after_help)
@@ -323,10 +323,10 @@ def _report_unusable_file(check_name: str, reason: str) -> tuple[int, str]:
 
 def _parse_thresholds(text: str) -> tuple[float, float]:
     try:
-        warning, critical = (float(part) for part in text.split(","))
+        warning, critical = (duration(part) for part in text.split(","))
     except ValueError:
-        raise argparse.ArgumentTypeError("give two numbers of seconds: warning,critical") from None
-    if not 0 <= warning <= critical:
+        raise argparse.ArgumentTypeError("give two durations, for warning and critical, such as 30,2m") from None
+    if warning > critical:
         raise argparse.ArgumentTypeError("the first number, for a warning, must not be above the second")
     return warning, critical
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from postroom.base.settings import DEFAULT_GRACE, size_in_bytes
+from postroom.base.system.durations import DURATION_FORMS, setting_in_seconds
 from postroom.base.text.printable import show
 from postroom.base.url import masked
 
@@ -66,9 +67,9 @@ def add_worker_size_and_grace(parser: Any) -> None:
     add_pool_size(parser)
     parser.add_argument(
         "--grace",
-        metavar="SECONDS",
+        metavar="DURATION",
         type=seconds,
-        help=f"time for running jobs to finish at shutdown. By default it is {DEFAULT_GRACE:g}, or the "
+        help=f"time for running jobs to finish at shutdown. By default it is {DEFAULT_GRACE:g} seconds, or the "
         "longest timeout that a job declares, up to an hour. Celery's tasks, and Django's tasks without a "
         "timeout, get an hour",
     )
@@ -104,15 +105,23 @@ def up_to(most: int) -> Callable[[str], int]:
 
 def add_seconds(parser: Any, name: str, default: float, help: str) -> None:
     """Adds an option that takes a duration of at most an hour."""
-    help += "; %(default)g by default"
-    parser.add_argument(name, metavar="SECONDS", type=seconds, default=default, help=help)
+    help += "; %(default)g seconds by default"
+    parser.add_argument(name, metavar="DURATION", type=seconds, default=default, help=help)
+
+
+def duration(text: str) -> float:
+    """Parses a number of seconds, or a duration such as ``10m``. Returns seconds."""
+    number = setting_in_seconds(text)
+    if number is None or not number >= 0:
+        raise argparse.ArgumentTypeError(f"give {DURATION_FORMS}")
+    return number
 
 
 def seconds(text: str) -> float:
-    """Parses a number of seconds, from 0 to 3600."""
-    number = float(text)
-    if not 0 <= number <= 3600:
-        raise argparse.ArgumentTypeError("give seconds, from 0 to 3600")
+    """Parses a duration of at most an hour."""
+    number = duration(text)
+    if number > 3600:
+        raise argparse.ArgumentTypeError("give seconds, from 0 to 3600, or a duration of up to 1h")
     return number
 
 

@@ -16,7 +16,7 @@ from postroom.errors import PostroomError
 from .app_and_broker import broker_for
 from .audit_entries import command_actor
 from .errors import UsageError
-from .input import positive
+from .input import duration
 from .pause_targets import add_target, find_queues, resume_queue_command, target_name
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("--wait", action="store_true", help="return only when no job runs in the paused queues")
     parser.add_argument(
         "--timeout",
-        metavar="SECONDS",
-        type=positive,
-        help=f"with --wait, list what still runs after this time and exit with status 1 (default: {WAIT_TIMEOUT})",
+        metavar="DURATION",
+        type=duration,
+        help=f"with --wait, list what still runs after this time and exit with status 1 (default: {WAIT_TIMEOUT}s)",
     )
 
 
@@ -44,6 +44,8 @@ def run(args: Any) -> None:
     name = target_name(args)
     if args.timeout is not None and not args.wait:
         raise UsageError("--timeout limits the time of --wait: give both")
+    if args.timeout == 0:
+        raise UsageError("--timeout 0 leaves the workers no time to answer: give more")
     if args.key is not None:
         if args.wait:
             raise UsageError("--wait concerns whole queues: give it without --key")

@@ -27,6 +27,7 @@ from postroom.operate.queue_names import require_queue
 from .app_and_broker import application_for, broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
+from .input import duration
 
 MAX_LINE_LENGTH = 16 * 1024 * 1024  # bytes
 READ_SIZE = 256 * 1024  # bytes
@@ -50,7 +51,9 @@ def add_arguments(parser: Any) -> None:
         help="the payload; if it is - or omitted, each line of standard input is one",
     )
     parser.add_argument("--again", metavar="ID", help="run this finished job again; give its id, or the beginning")
-    parser.add_argument("--delay", metavar="SECONDS", type=float, default=0.0, help="the job is due after this time")
+    parser.add_argument(
+        "--delay", metavar="DURATION", type=duration, default=0.0, help="the job is due after this time"
+    )
     parser.add_argument("--urgent", action="store_true", help="the job overtakes waiting jobs that are not urgent")
     parser.add_argument(
         "--job-id",

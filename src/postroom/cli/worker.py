@@ -67,17 +67,17 @@ def add_options(parser: Any) -> None:
     )
     parser.add_argument(
         "--grace",
-        metavar="SECONDS",
+        metavar="DURATION",
         type=seconds,
-        help=f"time for running jobs to finish at shutdown; by default {DEFAULT_GRACE:g}, "
+        help=f"time for running jobs to finish at shutdown; by default {DEFAULT_GRACE:g} seconds, "
         "or unlimited while a Celery task runs, or a Django task without a timeout",
     )
     parser.add_argument(
         "--kill-after",
-        metavar="SECONDS",
+        metavar="DURATION",
         type=seconds,
-        help=f"time from a job's timeout or cancellation until its executor may be killed; "
-        f"{KILL_AFTER:g} by default, or --grace if less. A hard_timeout or Celery's time_limit takes precedence",
+        help=f"time from a job's timeout or cancellation until its executor may be killed; {KILL_AFTER:g} seconds "
+        "by default, or --grace if less. A hard_timeout or Celery's time_limit takes precedence",
     )
     parser.add_argument(
         "--no-fork", action="store_true", help="import the application in each executor, instead of forking executors"

@@ -2,7 +2,6 @@
 
 import inspect
 from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, Protocol, Unpack, cast, overload
 
@@ -17,6 +16,7 @@ from postroom.base.system.annotations import (
     type_hint,
     unreadable_annotations,
 )
+from postroom.base.system.durations import Duration
 from postroom.base.text.advice import DeclaredBy, OptionPlace
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec
@@ -116,8 +116,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             combined with a limit or a rate, which would count each name separately.
         max_crashes: A flow or a parallel step fails permanently after it has crashed this many processes. The default
             is 3.
-        expires: After this many seconds, a flow that has not begun is discarded. One that has begun does not expire.
-        keep_results: The seconds for which the result is kept. The default is 7 days.
+        expires: After this time, a flow that has not begun is discarded. One that has begun does not expire.
+        keep_results: For how long the result is kept. The default is 7 days.
         using: The alias of Django's database for ``Run.once``.
         every: A schedule, as for ``job``. Each parameter needs a default, unless the only one takes the ``Tick``.
         limit: How many flows may run at the same time, on all workers together. Flows that wait and parallel steps do
@@ -141,7 +141,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     queue: Queue[Any] | str = ""
     name: str | None = None
     max_attempts: int | UnsetType = UNSET
-    backoff: float | timedelta | Sequence[float | timedelta] | UnsetType = UNSET
+    backoff: Duration | Sequence[Duration] | UnsetType = UNSET
     max_crashes: int | UnsetType = UNSET
     max_bytes: int | UnsetType = UNSET
     version: int | UnsetType = UNSET
@@ -157,8 +157,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     unique_by: UnsetType = UNSET
     total_limit: int | UnsetType | None = UNSET
     total_rate: str | UnsetType | None = UNSET
-    expires: float | timedelta | UnsetType | None = UNSET
-    retry_for: float | timedelta | UnsetType | None = UNSET
+    expires: Duration | UnsetType | None = UNSET
+    retry_for: Duration | UnsetType | None = UNSET
     formerly: str | Sequence[str] | None = None
     remote: bool = False
 

@@ -13,10 +13,10 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from datetime import timedelta
 from typing import Any, Final
 
 from postroom.base.system.annotations import UNREADABLE, type_hint
+from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import job_in_id, may_be_id, time_in_id
 from postroom.base.wire.problem_note import parse_problem
@@ -83,7 +83,7 @@ class ResultWait:
         route: Route[Any],
         function: Callable[..., Any],
         event_id: str,
-        timeout: float | timedelta,
+        timeout: Duration,
         lookups: AbstractContextManager[object] | None = None,
     ) -> None:
         self._lookups = lookups or nullcontext()
@@ -103,11 +103,12 @@ class ResultWait:
         kind = "flow" if has_flow(route.name) else "job"
         name = f"{kind} {route.label!r}"
         self._subject = f"the call {event_id} of {name}"
-        self._timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-        if not isinstance(self._timeout, int | float) or not self._timeout >= 0:
-            raise PostroomError(f"timeout {timeout!r} for a result of {name}: give seconds or a timedelta, from 0")
+        seconds = in_seconds(timeout)
+        if seconds is None or not seconds >= 0:
+            raise PostroomError(f"timeout {timeout!r} for a result of {name}: give {DURATION_FORMS}, from 0")
+        self._timeout = seconds
         if kind == "job" and not is_remote(route.name) and not outcomes.retention(route.name, route.job):
-            raise PostroomError(f"{name} keeps no result: give the seconds to keep it, as in @job(keep_results=3600)")
+            raise PostroomError(f'{name} keeps no result: say how long to keep it, as in @job(keep_results="1h")')
         if not may_be_id(route.name, event_id):
             raise PostroomError(f"{event_id!r:.80} is not an id of {name}: pass what enqueue has returned")
         if (held := uncommitted(event_id)) is not None and held.queue == route.name:

@@ -1,10 +1,10 @@
 """For ``unittest.TestCase`` and Django's."""
 
 import unittest
-from datetime import timedelta
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
+from postroom.base.system.durations import Duration
 from postroom.base.system.windows import IS_WINDOWS, refuse_windows
 lazy from postroom.core.queues.queue import QueueLike
 
@@ -78,11 +78,11 @@ class PostroomMixin:
         """Runs the jobs that are waiting. See ``PostroomFixture.adrain``."""
         return await _room().adrain(raises=raises, timeouts=timeouts)
 
-    def advance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
+    def advance(self, duration: Duration, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the clock forward, and runs the jobs that become due. See ``PostroomFixture.advance``."""
         return _room().advance(duration, raises=raises, schedules=schedules)
 
-    async def aadvance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
+    async def aadvance(self, duration: Duration, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the clock forward, and runs the jobs that become due. See ``PostroomFixture.aadvance``."""
         return await _room().aadvance(duration, raises=raises, schedules=schedules)
 

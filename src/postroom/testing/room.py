@@ -9,7 +9,6 @@ import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, overload
 
@@ -17,6 +16,7 @@ from msgspec import Struct
 
 from postroom.base.settings import TEST_BROKER
 from postroom.base.system import time_of_day
+from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
 from postroom.base.wire.codec import parse
 from postroom.base.wire.headers import RUNNER, name_of, text
 from postroom.base.wire.message import Message
@@ -214,7 +214,7 @@ class PostroomFixture:
         loop. Other jobs run on another thread: in Django on the one that has the test's transaction."""
         return await self._workers.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
 
-    def advance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
+    def advance(self, duration: Duration, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the time of the queues forward, and runs each job in this process at the time at which it is due.
 
         That includes delays, retries, debounces, expiry, the sleeps and timeouts of flows, and all schedules. What is
@@ -222,7 +222,7 @@ class PostroomFixture:
         which the job runs. The test's clock is unchanged afterwards.
 
         Args:
-            duration: A timedelta, or seconds. Zero runs only what is due now.
+            duration: How far to move the clock, such as ``"2h"``. Zero runs only what is due now.
             raises: Raises the first exception of a job, as ``drain`` does. The time then stays at that failure.
             schedules: With False, no schedule starts a run. A job with ``every="1m"`` then does not slow down a test
                 that covers weeks.
@@ -236,9 +236,9 @@ class PostroomFixture:
         """
         if asyncio._get_running_loop() is not None:
             raise PostroomError("advance() would block the running event loop: await aadvance() instead")
-        seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-        if not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
-            raise PostroomError(f"advance({duration!r:.80}): give a timedelta or a number of seconds, zero or more")
+        seconds = in_seconds(duration)
+        if seconds is None or not 0 <= seconds < math.inf:
+            raise PostroomError(f"advance({duration!r:.80}): give {DURATION_FORMS}, zero or more")
         load_handlers()
         self._commit()
         self.commits.warn_of_held()
@@ -248,7 +248,7 @@ class PostroomFixture:
             advance = advance_class(self._broker, active_schedules, raises=raises, commit=self._commit)
             return handler_context().run(advance.advance, seconds)
 
-    async def aadvance(self, duration: timedelta | float, raises: bool = True, *, schedules: bool = True) -> Drained:
+    async def aadvance(self, duration: Duration, raises: bool = True, *, schedules: bool = True) -> Drained:
         """Moves the time like ``advance``, for async tests. The jobs run where ``adrain`` runs them."""
         return await self._workers.call_in_thread(partial(self.advance, duration, raises, schedules=schedules))
 

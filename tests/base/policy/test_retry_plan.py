@@ -176,7 +176,7 @@ def test_a_failure_is_remembered_until_its_long_retry_is_overdue():
     assert not failures_since_success([tracker.report(8 * HOUR)])
 
 
-@pytest.mark.parametrize("options", [{"backoff": []}, {"backoff": [5, -1]}, {"backoff": ["5m"]}, {"retry_for": 0}])
+@pytest.mark.parametrize("options", [{"backoff": []}, {"backoff": [5, -1]}, {"backoff": ["5 min"]}, {"retry_for": 0}])
 def test_an_invalid_plan_is_refused(options):
     (name,) = options
     with pytest.raises(DeclarationError, match=name):

@@ -272,7 +272,7 @@ def test_a_sync_request_is_refused_on_a_running_loop(stage: Stage) -> None:
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), 86_401])
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_an_invalid_request_is_refused_before_it_is_sent(stage: Stage, timeout: float) -> None:
-    with pytest.raises(PostroomError, match="give seconds, more than 0, up to a day"):
+    with pytest.raises(PostroomError, match=r"give seconds or a duration .*, more than 0, up to a day"):
         queue_json_request("asks", {}, timeout=timeout)
     with pytest.raises(WrongPayload):
         queue_json_request("asks", 7)

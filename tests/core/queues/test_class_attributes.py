@@ -36,6 +36,8 @@ def options_of(base: type, attributes: dict[str, Any], **given: Any) -> HandlerO
         (Single, {"MAX_CONSUME_SECONDS": None}, {}, HandlerOptions(timeout=None)),
         (Single, {"MAX_CONSUME_SECONDS": 5, "PREFETCH": 7}, {"timeout": 300.0, "prefetch": None}, HandlerOptions()),
         (Single, {"batch_size": "its own", "sleep_delay": 9}, {}, HandlerOptions()),
+        (Single, {"MAX_CONSUME_SECONDS": "10m"}, {}, HandlerOptions(timeout=600)),
+        (Batch, {"sleep_delay": "1m"}, {}, HandlerOptions(batch_seconds=60)),
         (Batch, {"batch_size": 5, "sleep_delay": 9}, {}, HandlerOptions(batch_size=5, batch_seconds=9)),
         (
             Batch,
@@ -53,7 +55,7 @@ def test_attributes_set_the_options_that_are_not_given(base, attributes, given, 
 @pytest.mark.parametrize(
     ("base", "attributes", "given"),
     [
-        (Batch, {"batch_size": 50_000, "sleep_delay": "5s", "PREFETCH": ["author"]}, {}),
+        (Batch, {"batch_size": 50_000, "sleep_delay": "short", "PREFETCH": ["author"]}, {}),
         (Batch, {"batch_size": property(lambda self: 5)}, {}),
         (Batch, {"batch_size": 500}, {"prefetch": 100}),
         (Pausing, {"sleep_delay": 60, "MAX_CONSUME_SECONDS": 1}, {}),

@@ -379,7 +379,7 @@ def test_an_annotation_that_names_nothing() -> None:
         ({"debounce": 5}, "give unique_by= too"),
         ({"keep": "first"}, "give unique_by= too"),
         ({"unique_by": "account", "keep": "last"}, 'give "latest" or "first"'),
-        ({"unique_by": "account", "debounce": "5s"}, "give seconds or a timedelta"),
+        ({"unique_by": "account", "debounce": "5 s."}, "give seconds or a duration"),
         ({"unique_by": "account", "debounce": 5, "debounce_max": 2}, "needs a debounce of at most 2 s"),
         ({"order_by": "account", "priorities": True}, "leave out priorities"),
     ],
@@ -407,7 +407,7 @@ def test_a_unique_event_cannot_be_skipped_as_known() -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"timeout": "10"}, "timeout is '10'; give seconds, such as 30, or None"),
+        ({"timeout": "10"}, "timeout is '10'; give seconds or a duration such as"),
         ({"concurrency": "4"}, "concurrency is '4'; give a whole number"),
         ({"processes": 1.5}, "processes is 1.5; give a whole number"),
         ({"prefetch": 1.5}, "prefetch is 1.5; give a whole number"),

@@ -417,7 +417,7 @@ def test_an_invalid_step_is_not_retried(postroom: Room) -> None:
         lambda run: run.all(len("a")),
         lambda run: run.each(lambda letter: letter, "bc"),
         lambda run: run.sleep(timedelta(days=400)),
-        lambda run: run.wait_for("paid", timeout="5m"),
+        lambda run: run.wait_for("paid", timeout="5 min"),
     ]
 
     @flow("shop")

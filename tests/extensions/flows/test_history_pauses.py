@@ -104,6 +104,7 @@ def test_a_finished_wait_never_returns_the_value_of_a_removed_one(deploy):
 
 
 ACCEPTED = {
+    "a sleep gets another spelling": (lambda run: run.sleep(3600), lambda run: run.sleep("1h")),
     "a sleep gets another duration": (lambda run: run.sleep(hours=1), lambda run: run.sleep(hours=48)),
     "a step is added after the current sleep": (
         lambda run: run.sleep(hours=1),

@@ -48,7 +48,7 @@ def test_a_call_is_retried_until_it_expires(postroom, options, call, expected_ru
     assert len(runs) == expected_runs
 
 
-@pytest.mark.parametrize("expires", [0, -1, True, "5m"])
+@pytest.mark.parametrize("expires", [0, -1, True, "5 min"])
 def test_a_wrong_value_is_refused(expires):
     with pytest.raises(DeclarationError, match=r"'poll': expires is .*; give seconds"):
         job("poll", expires=expires)(lambda: None)

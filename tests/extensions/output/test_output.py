@@ -358,9 +358,9 @@ def test_mistakes_say_what_to_do(postroom):
     @job(keep_results=60)
     def kept() -> None: ...
 
-    with pytest.raises(PostroomError, match="keep_results=3600"):
+    with pytest.raises(PostroomError, match='keep_results="1h"'):
         unkept.output(unkept.enqueue())
-    with pytest.raises(DeclarationError, match="keep_results=3600"):
+    with pytest.raises(DeclarationError, match='keep_results="1h"'):
         postroom.drain()
     assert attempts == [1]
     with pytest.raises(WrongPayload, match="a chunk of output is not JSON"):

@@ -188,7 +188,7 @@ def test_jobs_in_the_outbox_are_not_reported_as_absent(anywhere, monkeypatch):
         ({"arguments": 7}, "by their names"),
         ({"states": "done"}, "give some of delayed, ready"),
         ({"limit": 0}, "limit is 0"),
-        ({"timeout": "1m"}, "timeout is '1m'"),
+        ({"timeout": "1 min"}, "timeout is '1 min'"),
     ],
 )
 def test_a_mistake_is_refused_instead_of_finding_nothing(postroom, options, says):

@@ -27,7 +27,7 @@ class RetryRule(Struct, frozen=True):
     drop: bool = False
     retry_for: float | None = None
 
-    if TYPE_CHECKING:  # The arguments may be timedeltas, but the attributes are always seconds.
+    if TYPE_CHECKING:  # The arguments may be any durations, but the attributes are always seconds.
 
         def __init__(
             self,
@@ -39,10 +39,10 @@ class RetryRule(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if isinstance(self.backoff, list | tuple):
-            structs.force_setattr(self, "backoff", tuple(map(in_seconds, self.backoff)))
+            structs.force_setattr(self, "backoff", tuple(map(_seconds_if_valid, self.backoff)))
         else:
-            structs.force_setattr(self, "backoff", in_seconds(self.backoff))
-        structs.force_setattr(self, "retry_for", in_seconds(self.retry_for))
+            structs.force_setattr(self, "backoff", _seconds_if_valid(self.backoff))
+        structs.force_setattr(self, "retry_for", _seconds_if_valid(self.retry_for))
 
     def with_defaults(self, defaults: RetryRule) -> RetryRule:
         """Returns the rule with the options of ``defaults`` that it lacks. If it has ``retry_for``, it does not take
@@ -80,6 +80,12 @@ def _nearest_rule(error: BaseException, rules: Mapping[type[Exception], RetryRul
         if error_class in rules:
             return rules[error_class]
     return EMPTY_RULE
+
+
+def _seconds_if_valid(value: object) -> object:
+    """Leaves an invalid value as it is, for the declaration to refuse it with the job's name."""
+    seconds = in_seconds(value)
+    return value if seconds is None else seconds
 
 
 EMPTY_RULE = RetryRule()

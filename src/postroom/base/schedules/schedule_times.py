@@ -18,7 +18,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, structs
 
-from postroom.base.system.durations import UNIT_SECONDS
+from postroom.base.system.durations import UNIT_SECONDS, Duration, in_seconds
 from postroom.errors import DeclarationError
 
 Missed = Literal["latest", "all", "none"]
@@ -33,7 +33,6 @@ MAX_MISSED: Final = 1000
 MISSED_AFTER: Final = 10.0
 """Seconds after which an event that has not started counts as missed."""
 
-_INTERVAL: Final = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|h|d)")
 _PRINTED_CRON: Final = re.compile(
     r"(@\w+|\S+(?:\s+\S+){4,5})\s+([A-Za-z][\w/+-]*)(?:, only on weekday ([0-6](?:,[0-6])*))?"
 )
@@ -182,24 +181,18 @@ def cron(expression: str, timezone: str | tzinfo | None = None) -> ScheduleTimes
     return ScheduleTimes(cron=expression, timezone=str(timezone).strip())
 
 
-def parse_schedule(every: str | float | timedelta | ScheduleTimes, missed: Missed) -> ScheduleTimes:
+def parse_schedule(every: Duration | ScheduleTimes, missed: Missed) -> ScheduleTimes:
     """Converts the options ``every`` and ``missed`` of ``assign_queue`` to a schedule. Raises DeclarationError."""
     if missed not in ("latest", "all", "none"):
         raise DeclarationError(f'missed={missed!r}: give "latest", "all" or "none"')
     if isinstance(every, ScheduleTimes):
         return structs.replace(_validate(every), missed=missed)
-    interval = _INTERVAL.fullmatch(every.strip()) if isinstance(every, str) else None
-    if interval is not None:
-        seconds = float(interval[1]) * UNIT_SECONDS[interval[2]]
-    elif isinstance(every, timedelta):
-        seconds = every.total_seconds()
-    elif isinstance(every, int | float):
-        seconds = float(every)
-    else:
+    seconds = in_seconds(every)
+    if seconds is None:
         raise DeclarationError(f'every={every!r:.80}: write "30s", "5m", "2h" or "1d", or cron("0 7 * * *")')
     if not MIN_INTERVAL <= seconds <= MAX_INTERVAL:
         raise DeclarationError(f"every={every!r:.80}: give 0.1 seconds to a year")
-    return ScheduleTimes(seconds=seconds, missed=missed)
+    return ScheduleTimes(seconds=float(seconds), missed=missed)
 
 
 def from_printed(text: str) -> ScheduleTimes | str:

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system import time_of_day
+from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse, to_json
@@ -50,13 +51,13 @@ typed_payload_checks: Final[dict[Any, Callable[[Any], None]]] = {}
 class PublishOptions(Struct, frozen=True, kw_only=True):
     """The options of ``queue_json_publish``, which describes them. They are validated when they are used."""
 
-    delay: float | timedelta = 0
+    delay: Duration = 0
     at: datetime | None = None
-    expires: float | timedelta | None = None
+    expires: Duration | None = None
     urgent: bool = False
     priority: int | None = None
-    timeout: float | timedelta | None = None
-    hard_timeout: float | timedelta | None = None
+    timeout: Duration | None = None
+    hard_timeout: Duration | None = None
     event_id: str | None = None
     replace: bool = False
     name: str | None = None
@@ -379,9 +380,7 @@ def _name(route: Route[Any], name: str | None) -> str:
     return name
 
 
-def _time_limits(
-    route: Route[Any], soft: float | timedelta | None, hard: float | timedelta | None
-) -> dict[str, float]:
+def _time_limits(route: Route[Any], soft: Duration | None, hard: Duration | None) -> dict[str, float]:
     limits = {}
     for option, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
         if value is None:
@@ -396,12 +395,12 @@ def _time_limits(
     return limits
 
 
-def delay_in_seconds(route: Route[Any], delay: float | timedelta, at: datetime | None = None) -> float:
+def delay_in_seconds(route: Route[Any], delay: Duration, at: datetime | None = None) -> float:
     """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
     if at is None and delay == 0:
         return 0.0
     if at is not None:
-        if delay:
+        if delay and in_seconds(delay) != 0:
             raise PostroomError(f"queue {route.name!r}: give delay= or at=, not both")
         if not isinstance(at, datetime) or not current().extensions.is_unambiguous(at):
             raise PostroomError(
@@ -421,14 +420,8 @@ def delay_in_seconds(route: Route[Any], delay: float | timedelta, at: datetime |
     return seconds
 
 
-def _seconds(name: str, value: float | timedelta, route: Route[Any]) -> float:
-    seconds: float | None = None
-    if isinstance(value, int | float):
-        seconds = value
-    elif hasattr(value, "total_seconds"):
-        seconds = value.total_seconds()
+def _seconds(name: str, value: Duration, route: Route[Any]) -> float:
+    seconds = in_seconds(value)
     if seconds is None or not 0 <= seconds <= MAX_DELAY:
-        raise PostroomError(
-            f"{name} {value!r} for queue {route.name!r}: give seconds or a timedelta, from 0 to a year"
-        )
+        raise PostroomError(f"{name} {value!r} for queue {route.name!r}: give {DURATION_FORMS}, from 0 to a year")
     return float(seconds)

@@ -2,10 +2,11 @@
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any
 
+from postroom.base.system.durations import Duration
 from postroom.base.system.threads import is_service_thread, refuse_on_a_loop, start
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
@@ -34,13 +35,13 @@ def queue_json_publish[P](
     payload: P,
     processor: Callable[[Any], object] | None = None,
     *,
-    delay: float | timedelta = 0,
+    delay: Duration = 0,
     at: datetime | None = None,
-    expires: float | timedelta | None = None,
+    expires: Duration | None = None,
     urgent: bool = False,
     priority: int | None = None,
-    timeout: float | timedelta | None = None,
-    hard_timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
+    hard_timeout: Duration | None = None,
     event_id: str | None = None,
     name: str | None = None,
     headers: Mapping[str, Header] | None = None,
@@ -101,13 +102,13 @@ async def aqueue_json_publish[P](
     queue: Queue[P] | str,
     payload: P,
     *,
-    delay: float | timedelta = 0,
+    delay: Duration = 0,
     at: datetime | None = None,
-    expires: float | timedelta | None = None,
+    expires: Duration | None = None,
     urgent: bool = False,
     priority: int | None = None,
-    timeout: float | timedelta | None = None,
-    hard_timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
+    hard_timeout: Duration | None = None,
     event_id: str | None = None,
     name: str | None = None,
     headers: Mapping[str, Header] | None = None,
@@ -139,13 +140,13 @@ def queue_json_publish_many[P](
     queue: Queue[P] | str,
     payloads: Iterable[P],
     *,
-    delay: float | timedelta = 0,
+    delay: Duration = 0,
     at: datetime | None = None,
-    expires: float | timedelta | None = None,
+    expires: Duration | None = None,
     urgent: bool = False,
     priority: int | None = None,
-    timeout: float | timedelta | None = None,
-    hard_timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
+    hard_timeout: Duration | None = None,
     name: str | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
@@ -187,13 +188,13 @@ async def aqueue_json_publish_many[P](
     queue: Queue[P] | str,
     payloads: Iterable[P],
     *,
-    delay: float | timedelta = 0,
+    delay: Duration = 0,
     at: datetime | None = None,
-    expires: float | timedelta | None = None,
+    expires: Duration | None = None,
     urgent: bool = False,
     priority: int | None = None,
-    timeout: float | timedelta | None = None,
-    hard_timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
+    hard_timeout: Duration | None = None,
     name: str | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,

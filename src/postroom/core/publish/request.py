@@ -2,10 +2,9 @@
 
 import time
 from collections.abc import Mapping
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from postroom.base.system.durations import in_seconds
+from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
 from postroom.base.system.threads import ServiceThread, gate, is_service_thread, refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Message
@@ -30,7 +29,7 @@ def queue_json_request[P](
     queue: Queue[P] | str,
     payload: P,
     *,
-    timeout: float | timedelta = 30.0,
+    timeout: Duration = 30.0,
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
@@ -40,7 +39,7 @@ def queue_json_request[P](
     ``queue_json_publish``.
 
     Args:
-        timeout: How long to wait, in seconds or as a ``timedelta``, up to a day. A request that has not started by
+        timeout: How long to wait, up to a day. A request that has not started by
             then never runs.
 
     Raises:
@@ -48,8 +47,7 @@ def queue_json_request[P](
         NoReply: No reply arrived in time, or the reply was lost. The request may still have run.
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
-    timeout = in_seconds(timeout)
-    name, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
+    name, message, timeout = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     # The broker comes first: a signal handler that publishes during the next import could not import it.
     current().broker_for([message])
     from concurrent.futures import Future
@@ -84,7 +82,7 @@ async def aqueue_json_request[P](
     queue: Queue[P] | str,
     payload: P,
     *,
-    timeout: float | timedelta = 30.0,
+    timeout: Duration = 30.0,
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
@@ -95,8 +93,7 @@ async def aqueue_json_request[P](
 
     from postroom.core.runtime.handler_loop import awaited_here
 
-    timeout = in_seconds(timeout)
-    name, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
+    name, message, timeout = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     reply: Future[Reply] = Future()
     outcome: Reply | None = None
     try:
@@ -132,17 +129,20 @@ _abandoned: ServiceThread[Future[Reply]] = ServiceThread("postroom-given-up", _c
 
 
 def _request(
-    queue: Queue[Any] | str, payload: Any, timeout: float, urgent: bool, headers: Mapping[str, Header] | None
-) -> tuple[str, Message]:
+    queue: Queue[Any] | str, payload: Any, timeout: Duration, urgent: bool, headers: Mapping[str, Header] | None
+) -> tuple[str, Message, float]:
+    """Returns the name of the queue, the message, and the timeout in seconds."""
     route = registry.find_route(queue)
-    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_REQUEST_TIMEOUT:
+    seconds = in_seconds(timeout)
+    if seconds is None or not 0 < seconds <= MAX_REQUEST_TIMEOUT:
         raise PostroomError(
-            f"timeout {timeout!r} for a request of queue {route.name!r}: give seconds, more than 0, up to a day"
+            f"timeout {timeout!r} for a request of queue {route.name!r}: give {DURATION_FORMS}, more than 0, "
+            "up to a day"
         )
     message = message_of(route, route.content(payload), PublishOptions(headers=headers, urgent=urgent))
     message.headers.pop(h.KEY, None)  # a request does not wait for earlier events of its key
-    message.headers[h.DEADLINE] = message.published + timeout
-    return route.name, message
+    message.headers[h.DEADLINE] = message.published + seconds
+    return route.name, message, seconds
 
 
 def _no_reply(queue: str, message: Message, timeout: float) -> NoReply:

@@ -2,7 +2,6 @@
 
 import inspect
 from collections.abc import Callable, Mapping
-from datetime import timedelta
 from functools import cache, partial, wraps
 from typing import Any, ClassVar, Protocol, TypeVar, cast, get_args, get_origin
 
@@ -147,7 +146,7 @@ class HandlerDecorator(HandlerOptions, frozen=True, kw_only=True):
     keep_results: Duration | None = None  # type: ignore[assignment]
     burst: tuple[Duration, Duration] = HandlerOptions().burst  # type: ignore[assignment]
     steady: tuple[Duration, Duration] = HandlerOptions().steady  # type: ignore[assignment]
-    every: str | float | timedelta | ScheduleTimes | None = None
+    every: Duration | ScheduleTimes | None = None
     missed: Missed = "latest"
     retry_rules: Mapping[type[Exception], RetryRule] | None = None
 
@@ -355,7 +354,7 @@ def accepts_ticks(payload: Any) -> bool:
     return payload in (Any, Tick) or has_only_defaults
 
 
-def _schedule(queue: Queue[Any], every: str | float | timedelta | ScheduleTimes, missed: Missed) -> ScheduleTimes:
+def _schedule(queue: Queue[Any], every: Duration | ScheduleTimes, missed: Missed) -> ScheduleTimes:
     try:
         schedule = parse_schedule(every, missed)
     except DeclarationError as error:

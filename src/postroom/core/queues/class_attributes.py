@@ -9,6 +9,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from postroom.base.system.annotations import signature
+from postroom.base.system.durations import in_seconds
 
 from .handler_classes import BatchWorker, Worker
 from .option_parsers import warn
@@ -54,7 +55,9 @@ def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
         if option in given or not hasattr(target, attribute):
             return False
         value = getattr(target, attribute)
-        if not isinstance(value, kinds) or isinstance(value, bool) or not minimum <= (value or 0) <= maximum:
+        seconds = in_seconds(value) if is_time else None
+        number = value if seconds is None else seconds
+        if not isinstance(number, kinds) or isinstance(value, bool) or not minimum <= (number or 0) <= maximum:
             reason = f"{value!r:.80} cannot be its {option}"
         elif is_time and attribute in _names_used(target):
             reason = "the class uses it itself"
@@ -78,7 +81,7 @@ def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
         if not isinstance(batch_size, int):
             return options  # the declaration will be refused
     if accepts("MAX_CONSUME_SECONDS", "timeout", int | float | None, 0, float("inf"), is_time=True):
-        seconds = target.MAX_CONSUME_SECONDS  # type: ignore[union-attr]
+        seconds = in_seconds(target.MAX_CONSUME_SECONDS)  # type: ignore[union-attr]
         options["timeout"] = seconds * batch_size if seconds else None  # Zulip grants it for each event of a batch
     if accepts("PREFETCH", "prefetch", int, 1, _LARGEST_PREFETCH):
         options["prefetch"] = max(target.PREFETCH, batch_size)  # type: ignore[union-attr]
@@ -162,9 +165,10 @@ def _find_late_options(handler: object, instance: object, options: HandlerOption
         in_effect.update(batch_size=options.batch_size, sleep_delay=options.batch_seconds)
     for attribute, effective_value in in_effect.items():
         value = vars(instance).get(attribute, effective_value)
-        if isinstance(value, int | float | None) and value != effective_value:
+        number = in_seconds(value)
+        if (value is None or number is not None) and number != effective_value:
             yield (
-                f"Postroom ignores self.{attribute} = {value}, because it reads the options before it creates an "
+                f"Postroom ignores self.{attribute} = {value!r}, because it reads the options before it creates an "
                 f"instance. Instead, set {attribute} on the class {type(instance).__qualname__}"
             )
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, overload
 
 from postroom.base.system.annotations import signature
-from postroom.base.system.durations import Duration, in_seconds
+from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
@@ -119,18 +119,20 @@ def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT
         DeclarationError: The source or the timeout is invalid.
     """
     name = name_of(source)
-    timeout = in_seconds(timeout)
-    if not isinstance(timeout, int | float) or not 0 < timeout <= 86400:
-        raise DeclarationError(f"the timeout of the lifespan {name} is {timeout!r}; give seconds, such as 60")
+    seconds = in_seconds(timeout)
+    if seconds is None or not 0 < seconds <= 86400:
+        raise DeclarationError(
+            f"the timeout of the lifespan {name} is {timeout!r}; give {DURATION_FORMS}, above 0 and up to a day"
+        )
     new_lifespan: Lifespan[Any]
     if _takes(source, 0):
         create = managers_of(source, "lifespan")
         is_plain = is_a(inspect.isgeneratorfunction, source) or (
             hasattr(source, "__enter__") and not hasattr(source, "__aenter__")
         )
-        new_lifespan = Lifespan(name, create, is_async=not is_plain, timeout=timeout)
+        new_lifespan = Lifespan(name, create, is_async=not is_plain, timeout=seconds)
     elif _takes(source, 3):  # An ASGI application takes scope, receive and send.
-        new_lifespan = Lifespan(name, partial(asgi_lifespan.run, source), is_async=True, timeout=timeout)
+        new_lifespan = Lifespan(name, partial(asgi_lifespan.run, source), is_async=True, timeout=seconds)
         asgi_lifespan.observe(source, new_lifespan._running)
     else:
         raise DeclarationError(

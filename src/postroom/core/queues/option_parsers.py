@@ -12,7 +12,7 @@ from typing import Any, Final
 from postroom.base.policy.controls import RATE_EXAMPLES, parse_rate
 from postroom.base.policy.retry import Backoff
 from postroom.base.policy.retry_rule import RetryRule
-from postroom.base.system.durations import in_seconds
+from postroom.base.system.durations import DURATION_FORMS, in_seconds
 from postroom.base.wire.headers import MAX_PRIORITY
 from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY
 from postroom.errors import DeclarationError
@@ -72,10 +72,10 @@ def priority(label: str, value: Any) -> int:
 
 def delay(label: str, value: Any, *, maximum: float = math.inf) -> float:
     """Parses a duration that may be 0."""
-    seconds = _seconds(label, value, "seconds, such as 5")
+    seconds = _seconds(label, value, DURATION_FORMS)
     if not 0 <= seconds <= maximum:
         expected = "at least 0 seconds" if maximum == math.inf else f"0 to {maximum:.0f} seconds"
-        raise _invalid(label, seconds, expected)
+        raise _invalid(label, value, expected)
     return seconds
 
 
@@ -88,11 +88,11 @@ def backoff(label: str, value: Any) -> Backoff:
     return delay(label, value, maximum=MAX_DELAY)
 
 
-def time_limit(label: str, value: Any, *, example: int = 30) -> float | None:
+def time_limit(label: str, value: Any) -> float | None:
     """Parses a duration above 0, or None."""
     if value is None:
         return None
-    seconds = _seconds(label, value, f"seconds, such as {example}, or None")
+    seconds = _seconds(label, value, f"{DURATION_FORMS}, or None")
     if not seconds > 0:
         raise DeclarationError(f"{label} is {seconds} s; give more than 0, or None")
     return seconds
@@ -100,7 +100,7 @@ def time_limit(label: str, value: Any, *, example: int = 30) -> float | None:
 
 def waiting_time(label: str, value: Any) -> float:
     """Parses a duration above 0 for which a broker can delay an event."""
-    expected = "seconds or a timedelta, such as 30"
+    expected = f"{DURATION_FORMS}, above 0 and up to a year"
     seconds = _seconds(label, value, expected)
     if not 0 < seconds <= MAX_DELAY:
         raise _invalid(label, value, expected)
@@ -110,9 +110,9 @@ def waiting_time(label: str, value: Any) -> float:
 def thresholds(label: str, value: Any) -> tuple[float, float]:
     if isinstance(value, tuple | list) and len(value) == 2:
         warning, critical = map(in_seconds, value)
-        if isinstance(warning, int | float) and isinstance(critical, int | float) and 0 <= warning <= critical:
+        if warning is not None and critical is not None and 0 <= warning <= critical:
             return warning, critical
-    raise _invalid(label, value, "seconds for a warning, and more for critical")
+    raise _invalid(label, value, 'seconds for a warning, and more for critical, such as (30, "2m")')
 
 
 def rate(label: str, value: Any) -> Any:
@@ -216,7 +216,7 @@ def _whole_number(label: str, value: Any, expected: str) -> int:
 
 def _seconds(label: str, value: Any, expected: str) -> float:
     seconds = in_seconds(value)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+    if seconds is None or isinstance(value, bool):
         raise _invalid(label, value, expected)
     return seconds
 

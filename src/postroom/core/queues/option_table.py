@@ -235,7 +235,7 @@ _TABLE: Final = (
     Option(
         "keep_results",
         None,
-        partial(parse.time_limit, example=86_400),
+        parse.time_limit,
         Scope.HANDLER,
         Merge.MAXIMUM,
         refusals={

@@ -9,7 +9,6 @@ import inspect
 import re
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from functools import cached_property, partial
 from inspect import markcoroutinefunction
 from typing import (
@@ -29,6 +28,7 @@ from postroom.base.policy.controls import parse_rate
 from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttle, Uniqueness
 from postroom.base.policy.retry_plan import UNLIMITED_ATTEMPTS, RetryPlan
 from postroom.base.system.annotations import signature
+from postroom.base.system.durations import Duration
 from postroom.base.wire import headers as h
 from postroom.base.wire.call_details import details_header, types_of
 from postroom.base.wire.codec import BadBody, Codec, parse, to_json
@@ -52,10 +52,10 @@ class QueueOptions[P](TypedDict, total=False):
     """The options of ``Queue``, for type checkers."""
 
     max_attempts: int
-    backoff: float | timedelta | Sequence[float | timedelta]
-    retry_for: float | timedelta | None
+    backoff: Duration | Sequence[Duration]
+    retry_for: Duration | None
     max_crashes: int
-    expires: float | timedelta | None
+    expires: Duration | None
     max_bytes: int
     version: int
     upgrade: Callable[[Any, int], Any] | None
@@ -67,8 +67,8 @@ class QueueOptions[P](TypedDict, total=False):
     total_rate: str | None
     unique_by: KeyOption[P] | None
     keep: Keep
-    debounce: float | timedelta | None
-    debounce_max: float | timedelta | None
+    debounce: Duration | None
+    debounce_max: Duration | None
     fair_by: KeyOption[P] | None
     priorities: bool
     search_by: str | Sequence[str]

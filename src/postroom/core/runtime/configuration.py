@@ -36,7 +36,7 @@ from postroom.base.system.application_folder import (
     folder_of_settings,
     other_folders_of_module,
 )
-from postroom.base.system.durations import in_seconds
+from postroom.base.system.durations import DURATION_FORMS, setting_in_seconds
 from postroom.base.system.libraries import is_library
 from postroom.base.url import in_namespace, namespace_of, validate_namespace
 from postroom.errors import NAME_THE_URL, SettingsError, did_you_mean
@@ -317,12 +317,11 @@ class Configuration:
         value, source = self._given("publish_timeout")
         if value is None:
             return 5.0
-        try:
-            seconds = float(in_seconds(value))  # type: ignore[arg-type]
-        except TypeError, ValueError:
-            seconds = -1.0
-        if not 0 < seconds <= 3600:
-            raise SettingsError(f"publish_timeout from {source} is {value!r}: give seconds, above 0 and up to 3600")
+        seconds = setting_in_seconds(value)
+        if seconds is None or not 0 < seconds <= 3600:
+            raise SettingsError(
+                f"publish_timeout from {source} is {value!r}: give {DURATION_FORMS}, above 0 and up to an hour"
+            )
         return seconds
 
     def url_of_database(self, broker: str) -> tuple[str, bool]:

@@ -6,13 +6,13 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from pathlib import Path
 from threading import TIMEOUT_MAX
 from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
 from postroom.base.system import suites
+from postroom.base.system.durations import Duration
 from postroom.base.system.libraries import imported
 from postroom.base.system.threads import call_with_timeout
 from postroom.base.url import PydanticURL, SQLAlchemyURL
@@ -291,7 +291,7 @@ def configure(
     broker: str | SQLAlchemyURL | PydanticURL | None = None,
     secrets: str | os.PathLike[str] | None = None,
     app: str | None = None,
-    publish_timeout: float | timedelta | None = None,
+    publish_timeout: Duration | None = None,
     management: str | None = None,
     outbox: str | None = None,
     worker: bool | None = None,
@@ -306,7 +306,7 @@ def configure(
     celery: str | None = None,
     release: str | None = None,
     history: str | None = None,
-    history_days: float | timedelta | None = None,
+    history_days: Duration | None = None,
     history_size: int | str | None = None,
     keep_details: str | None = None,
     encryption_keys: str | Sequence[str] | None = None,
@@ -322,7 +322,7 @@ def configure(
         secrets: An INI file whose section ``[secrets]`` has ``rabbitmq_password`` or ``postgresql_password``, or a
             file that is the password in one line.
         app: The module that commands import to find your jobs.
-        publish_timeout: The seconds that an enqueue waits for the broker, 5 by default.
+        publish_timeout: How long an enqueue waits for the broker, 5 seconds by default.
         management: The URL of RabbitMQ's management API, which tells commands more than AMQP does.
         outbox: The function that connects to the database of the outbox, ``"shop.database:connect"``, for
             ``postroom relay``.
@@ -340,7 +340,7 @@ def configure(
         release: The version of the application, which the history and the charts show.
         history: ``"off"``, or the URL of an SQLite file or a PostgreSQL database for the history of attempts, if that
             is not to be in the broker.
-        history_days: How far the history reaches back, in days or as a ``timedelta``, 7 days by default.
+        history_days: How far the history reaches back, 7 days by default. A number counts in days.
         history_size: The history's size limit, ``"1GB"`` by default.
         keep_details: By default, or with ``"nothing"``, the history stores no arguments. With ``"ids"``, it stores
             integers, UUIDs and keys. ``"failures"`` adds all arguments and the log of each failed attempt. ``"all"``

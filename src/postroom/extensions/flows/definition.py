@@ -66,10 +66,6 @@ class StepOptions(Struct, frozen=True):
             )
         if self.max_attempts is not None and not (isinstance(self.max_attempts, int) and self.max_attempts >= 1):
             raise DeclarationError(f"a step's max_attempts is a whole number from 1, not {self.max_attempts!r}")
-        if self.timeout is not None and not (isinstance(self.timeout, int | float) and self.timeout > 0):
-            raise DeclarationError(
-                f"a step's timeout is a positive number of seconds or a timedelta, not {self.timeout!r}"
-            )
 
 
 def _is_name(name: object) -> bool:

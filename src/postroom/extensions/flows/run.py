@@ -3,11 +3,12 @@ results."""
 
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, NoReturn, Protocol, Self, cast, overload
+from typing import Any, Literal, NoReturn, Protocol, Self, overload
 
 from postroom.base.signals import Retry
+from postroom.base.system.durations import Duration, in_seconds
 from postroom.errors import StepFailed
 from postroom.extend import Api, Queue, Specification, current_attempt
 
@@ -43,9 +44,9 @@ class _Operations:
         *,
         name: str | None = None,
         max_attempts: int | None = None,
-        timeout: float | timedelta | None = None,
-        backoff: float | timedelta | Sequence[float | timedelta] | None = None,
-        retry_for: float | timedelta | None = None,
+        timeout: Duration | None = None,
+        backoff: Duration | Sequence[Duration] | None = None,
+        retry_for: Duration | None = None,
     ) -> Self:
         """Returns the run with options for one ``step``, ``once``, ``each`` or ``all``, as in
         ``run.options(max_attempts=1).step(charge, order)``.
@@ -55,15 +56,14 @@ class _Operations:
         Args:
             name: Identifies the step instead of its function, which can then be renamed or replaced while flows wait.
             max_attempts: Replaces the number of attempts of the flow, or of the job that is called.
-            timeout: Replaces their time limit. Give seconds or a ``timedelta``.
+            timeout: Replaces their time limit.
             backoff: Replaces their backoff. It may be a list of delays.
             retry_for: Replaces their ``retry_for``. Without ``max_attempts``, the number of attempts is not limited.
         """
-        retries = {"backoff": backoff, "retry_for": retry_for}
-        given = {option: value for option, value in retries.items() if value is not None}
+        durations = {"timeout": timeout, "backoff": backoff, "retry_for": retry_for}
+        given = {option: value for option, value in durations.items() if value is not None}
         parsed = Specification.parse(Api.FLOW, "a step", given).given
-        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-        return type(self)(self._execution, StepOptions(name, max_attempts, seconds, **parsed))
+        return type(self)(self._execution, StepOptions(name, max_attempts, **parsed))
 
     def patched(self, name: str) -> bool:
         """Returns False if the flow has passed this point before the call was added to its code, and True otherwise.
@@ -104,9 +104,11 @@ class _Operations:
         return result
 
     def _sleep(self, seconds: Pause, parts: dict[str, float], site: str) -> Operation[None]:
-        if parts and isinstance(seconds, int | float):
-            seconds = timedelta(seconds=seconds)
-        yield from self._execution.sleep(cast(timedelta, seconds) + timedelta(**parts) if parts else seconds, site)
+        if parts and (duration := in_seconds(seconds)) is not None:
+            seconds = timedelta(seconds=duration)
+        if parts and isinstance(seconds, timedelta | datetime):  # The execution refuses anything else.
+            seconds += timedelta(**parts)
+        yield from self._execution.sleep(seconds, site)
 
 
 class Run(_Operations):
@@ -229,10 +231,10 @@ class Run(_Operations):
             return complete(self._all(calls, once=once, return_exceptions=return_exceptions))
 
     def sleep(self, /, seconds: Pause = 0, **parts: float) -> None:
-        """Suspends the flow for up to a year, as in ``run.sleep(days=1)``. The flow occupies no worker meanwhile.
+        """Suspends the flow for up to a year, as in ``run.sleep("1d")``. The flow occupies no worker meanwhile.
 
         Args:
-            seconds: Seconds, a ``timedelta``, or a ``datetime`` with a time zone.
+            seconds: A duration such as ``"2d"``, or a ``datetime`` with a time zone.
             **parts: The keyword arguments of ``timedelta``.
         """
         with self._execution:
@@ -248,7 +250,7 @@ class Run(_Operations):
 
         Args:
             name: The name of the notification.
-            timeout: Seconds, a ``timedelta`` or a ``datetime``, up to a year ahead.
+            timeout: A duration or a ``datetime``, up to a year ahead.
             type: The type of the value, which can be any that a job's argument can have. Standard types, such as
                 ``Decimal``, need none. A value that does not fit is set aside, and the flow keeps waiting.
 

@@ -2,7 +2,6 @@
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import timedelta
 from functools import partial
 from typing import Any, Protocol, Unpack, overload
 
@@ -12,6 +11,7 @@ from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, ScheduleTimes
 from postroom.base.system.annotations import name_after
 from postroom.base.system.annotations import signature as signature_of
+from postroom.base.system.durations import Duration
 from postroom.base.text.advice import DeclaredBy, OptionPlace
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec
@@ -55,7 +55,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     priority: int
     queue: Queue[Any] | str | None
     formerly: str | Sequence[str] | None
-    timeout: float | timedelta | None
+    timeout: Duration | None
     concurrency: int | None
     processes: int | None
     max_concurrency: int | None
@@ -66,10 +66,10 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     recycle_memory: int | None
     once: bool
     using: str | None
-    keep_results: float | timedelta | None
-    burst: tuple[float | timedelta, float | timedelta]
-    steady: tuple[float | timedelta, float | timedelta]
-    every: str | float | timedelta | ScheduleTimes | None
+    keep_results: Duration | None
+    burst: tuple[Duration, Duration]
+    steady: tuple[Duration, Duration]
+    every: Duration | ScheduleTimes | None
     missed: Missed
     retry_rules: Mapping[type[Exception], RetryRule] | None
 
@@ -112,9 +112,9 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
     it with them. The function may be async, and gets the methods of ``Job``.
 
     Write ``@job``, or ``@job(…)`` with options. The arguments are stored as JSON, and validated against their
-    annotations. Each option that takes seconds also takes a ``timedelta``. A key, as in ``order_by="user_id"``, is
-    the name of a parameter, a tuple of such names, or a function of the dict of arguments. Its value is a text, a
-    whole number, a bool, a UUID, an enum, a date or time, a ``Decimal``, a secret or a tuple of these.
+    annotations. A key, as in ``order_by="user_id"``, is the name of a parameter, a tuple of such names, or a function
+    of the dict of arguments. Its value is a text, a whole number, a bool, a UUID, an enum, a date or time, a
+    ``Decimal``, a secret or a tuple of these.
 
     A worker runs the decorators above and below ``@job``. If all of them stand below it and accept keywords, they get
     the arguments by their names.
@@ -131,17 +131,17 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
             retry until it reaches an hour, and the worker picks a random delay below it. You can also give a list of
             delays, such as ``[5, 300, 7200]``, each of up to a year. The last one repeats, and jitter shortens each
             by up to 10 %.
-        retry_for: For how many seconds after its first failure the job is retried. Then it becomes a dead letter.
+        retry_for: For how long after its first failure the job is retried. Then it becomes a dead letter.
             If you give no ``max_attempts``, the job may have any number of attempts in that time.
         retry_rules: Overrides these three options for certain exceptions and their subclasses.
             ``{InvalidAddress: RetryRule(max_attempts=1)}`` makes the job a dead letter at once.
         max_crashes: The job becomes a dead letter after it has crashed this many processes. A kill at the time limit
             counts only towards ``max_attempts``. A job that kills whole workers kills up to three more than this, and
             other jobs may wait while Postroom finds it. The default is 3.
-        timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
+        timeout: How long one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
             the job, or an async job's task is cancelled. If it does not end, its process is killed, by default 8
-            seconds later. The default is 300.
-        expires: After this many seconds, a waiting job is discarded instead of started or retried. The time begins
+            seconds later. The default is 300 seconds.
+        expires: After this time, a waiting job is discarded instead of started or retried. The time begins
             after any delay and ``debounce_max``. ``with_options`` can override it. By default, jobs do not expire.
 
     Other Parameters: Workers and queues
@@ -157,7 +157,7 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
             ``"queue/name"``. It cannot be combined with ``order_by``.
 
     Other Parameters: Schedules
-        every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. One job is enqueued at each
+        every: A schedule: a duration such as ``"5m"``, or the result of ``cron``. One job is enqueued at each
             scheduled time, however many workers run. After a crash, it may be enqueued twice with the same id. Each
             parameter of the function needs a default. By default, runs do not overlap.
         missed: Says what happens to the times that passed while no worker ran. By default, only the ``"latest"`` gets
@@ -181,8 +181,8 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
             waiting jobs for page 7 become one job. Jobs of different tenants are never merged.
         keep: Says which of the duplicates runs. By default, it is the ``"latest"`` of those that wait. With
             ``"first"``, a new job is skipped while another waits, runs or awaits a retry.
-        debounce: With ``unique_by``, a job waits until no duplicate has arrived for this many seconds.
-        debounce_max: Duplicates can postpone a job by at most this many seconds. The default is 10 times
+        debounce: With ``unique_by``, a job waits until no duplicate has arrived for this long.
+        debounce_max: Duplicates can postpone a job by at most this time. The default is 10 times
             ``debounce``.
         once: Runs the job in a transaction of Django or SQLAlchemy that records its id for 7 days, so that its writes
             to that database take effect exactly once. So do the jobs that it enqueues, but not emails, files or calls
@@ -216,14 +216,14 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
         max_bytes: ``enqueue`` refuses arguments whose JSON is larger. It is 1 MiB by default, and at most 16 MiB.
 
     Other Parameters: Results, history and monitoring
-        keep_results: The seconds for which the job's result, which must be JSON, and its output are kept: in the
+        keep_results: For how long the job's result, which must be JSON, and its output are kept: in the
             broker, or with RabbitMQ in the application's database. By default they are not kept.
         search_by: Up to 10 arguments or their fields by which finished jobs can be found in the history, as in
             ``["order", "customer.email"]``.
         keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
             If this is left out, the setting ``keep_details`` decides. False opts out of that setting.
         burst: The warning and critical thresholds of ``postroom check queues`` for a backlog that is under 5 minutes
-            old, in seconds of estimated drain time. The default is (120, 240).
+            old, as estimated drain times. The default is (120, 240).
         steady: The same thresholds for an older backlog. The default is (30, 60).
 
     Raises:

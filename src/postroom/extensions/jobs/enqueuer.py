@@ -1,12 +1,13 @@
 """The methods with which a job or a flow is started."""
 
 from collections.abc import Collection, Coroutine, Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from inspect import markcoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypedDict, Unpack
 
 from msgspec import structs
 
+from postroom.base.system.durations import Duration
 from postroom.base.text.guesses import option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
@@ -32,13 +33,13 @@ _OBSERVER_METHODS: Final = ("status", "astatus", "cancel", "acancel", "output", 
 class EnqueueOptions(TypedDict, total=False):
     """The fields of ``PublishOptions``, with ``job_id`` for its ``event_id``, for type checkers."""
 
-    delay: float | timedelta
+    delay: Duration
     at: datetime | None
-    expires: float | timedelta | None
+    expires: Duration | None
     urgent: bool
     priority: int | None
-    timeout: float | timedelta | None
-    hard_timeout: float | timedelta | None
+    timeout: Duration | None
+    hard_timeout: Duration | None
     job_id: str | None
     replace: bool
     name: str | None
@@ -134,15 +135,15 @@ class Enqueuer[**P]:
         ``enqueue_many`` refuses ``job_id``, and a job on a shared queue refuses another ``name`` than its own.
 
         Other Parameters:
-            delay: Seconds or a ``timedelta`` until the job is due, up to a year. Not with ``order_by``.
+            delay: The time until the job is due, up to a year. Not with ``order_by``.
             at: The time at which the job is due, with a time zone, instead of a delay.
-            expires: Seconds or a ``timedelta`` after which the job is discarded instead of started or retried. A flow
+            expires: The time after which the job is discarded instead of started or retried. A flow
                 that has begun does not expire.
             urgent: The job overtakes the queue's waiting jobs that are not urgent. Not with ``order_by``.
             priority: From -2 to 2. Higher priorities start first, but every fifth start goes to a lower one. The
                 default is 0, and ``urgent`` is 1. For other values, the job needs a key, a limit or
                 ``priorities=True``.
-            timeout: Seconds or a ``timedelta`` that replace the job's time limit.
+            timeout: Replaces the job's time limit.
             hard_timeout: The run time after which the job's process is killed, within a second unless Celery's tasks
                 run there too. If ``timeout`` is not given, it is the same.
             job_id: 1 to 128 printable characters, by default a new ULID. Pass your own to enqueue the same job again

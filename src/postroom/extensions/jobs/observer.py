@@ -1,9 +1,9 @@
 """The methods with which an event of a job or a flow is looked up, cancelled and awaited."""
 
 from collections.abc import Callable, Coroutine
-from datetime import timedelta
 from typing import Any, Final, Protocol, overload
 
+from postroom.base.system.durations import Duration
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.extend import Route, acancel_event, cancel_event, joins_at_call, refuse_async
 lazy from postroom.extensions.event_status import JobStatus, aevent_status, event_status
@@ -28,18 +28,16 @@ class ObserverMethods[R](Protocol):
     def output(self, job_id: str, after: str | None = None) -> Output: ...
 
     @overload
-    def result[T](
-        self: ObserverMethods[Coroutine[Any, Any, T]], job_id: str, timeout: float | timedelta = ...
-    ) -> T: ...
+    def result[T](self: ObserverMethods[Coroutine[Any, Any, T]], job_id: str, timeout: Duration = ...) -> T: ...
     @overload
-    def result(self, job_id: str, timeout: float | timedelta = ...) -> R: ...
+    def result(self, job_id: str, timeout: Duration = ...) -> R: ...
 
     @overload
     async def aresult[T](
-        self: ObserverMethods[Coroutine[Any, Any, T]], job_id: str, timeout: float | timedelta = ...
+        self: ObserverMethods[Coroutine[Any, Any, T]], job_id: str, timeout: Duration = ...
     ) -> T: ...
     @overload
-    async def aresult(self, job_id: str, timeout: float | timedelta = ...) -> R: ...
+    async def aresult(self, job_id: str, timeout: Duration = ...) -> R: ...
 
 
 class Observer:
@@ -116,7 +114,7 @@ class Observer:
         """
         return Output(self._route, self._function, job_id, after)
 
-    def result(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
+    def result(self, job_id: str, timeout: Duration = RESULT_TIMEOUT) -> Any:
         """Waits until the job has ended, also through its retries. Returns what the function has returned, as the
         type of its return annotation. In a test with ``postroom.testing``, it runs the jobs instead of waiting.
 
@@ -138,7 +136,7 @@ class Observer:
         return ResultWait(self._route, self._function, job_id, timeout).wait()
 
     @joins_at_call
-    async def aresult(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
+    async def aresult(self, job_id: str, timeout: Duration = RESULT_TIMEOUT) -> Any:
         """Works like ``result``, from async code. It occupies no thread between its queries. Cancel it to stop
         waiting, which does not cancel the job."""
         return await ResultWait(self._route, self._function, job_id, timeout).wait_async()

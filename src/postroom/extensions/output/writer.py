@@ -147,7 +147,7 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> OutputWriter:
         attempt.max_attempts = 1
         raise DeclarationError(
             f"{job or attempt.queue} writes output, which is kept as long as its result: only a flow, or a job with "
-            "an option such as keep_results=3600, can do that"
+            'an option such as keep_results="1h", can do that'
         )
     destination = Destination(JOB, partial(_awaits_result, event.id, attempt.started))
     return OutputWriter(attempt.queue, event.id, event, destination)

@@ -3,7 +3,7 @@
 import builtins
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
 
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from postroom.base.schedules.schedule_doubts import find_missing_zone
 from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_printed, parse_schedule
+from postroom.base.system.durations import Duration
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import parse, to_json
@@ -48,7 +49,7 @@ from .uncommitted import remember, uncommitted_schedule
 MAX_NAME_LENGTH: Final = 80
 MAX_PREVIEW_COUNT: Final = 100
 
-Every = str | float | timedelta | ScheduleTimes
+Every = Duration | ScheduleTimes
 
 
 class ScheduleInfo(ResponseStruct, frozen=True):
@@ -87,7 +88,7 @@ class Schedules:
             cron expression is judged by its next 500 times, as if clocks never changed.
     """
 
-    def __init__(self, *, min_interval: str | float | timedelta | None = None) -> None:
+    def __init__(self, *, min_interval: Duration | None = None) -> None:
         self._min_interval = None if min_interval is None else _interval(min_interval)
         if SCHEDULES in current().registry.assignments:  # ``find_assignment`` would import the other modules.
             return
@@ -116,7 +117,7 @@ class Schedules:
             name: Up to 80 printable characters, such as ``"report-7"``.
             job: A job or a flow.
             arguments: Its arguments, by their names.
-            every: ``"5m"``, a timedelta, or ``cron("0 7 * * mon", timezone="Europe/Berlin")``.
+            every: A duration such as ``"5m"``, or ``cron("0 7 * * mon", timezone="Europe/Berlin")``.
             missed: Says which of the times that passed during an outage get a job: the ``"latest"``, ``"all"`` or
                 ``"none"``.
             paused: Pauses or resumes it too. By default, a paused schedule stays paused.
@@ -249,7 +250,7 @@ class Schedules:
         return times
 
 
-def _interval(min_interval: str | float | timedelta) -> ScheduleTimes:
+def _interval(min_interval: Duration) -> ScheduleTimes:
     advice = f'min_interval={min_interval!r}: give 0.1 seconds to a year, such as "15m"'
     try:
         interval = parse_schedule(min_interval, "latest")

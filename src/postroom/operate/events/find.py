@@ -2,13 +2,12 @@
 
 import logging
 from collections.abc import Collection, Iterator, Mapping
-from datetime import timedelta
 from typing import Any, Final, Literal, get_args
 
 from msgspec import Struct
 
 from postroom.base.formatting import pluralize
-from postroom.base.system.durations import in_seconds
+from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.states import EventState, Phase
 from postroom.core.queues import registry
@@ -97,7 +96,7 @@ def find_jobs(
     *,
     states: JobStateOrPhase | Collection[JobStateOrPhase] = JOB_STATES,
     limit: int = 1000,
-    timeout: float | timedelta = 10.0,
+    timeout: Duration = 10.0,
 ) -> FoundJobs:
     """Returns ``FoundJobs`` with the jobs or flows that have these arguments, and that are unfinished or dead.
 
@@ -113,7 +112,7 @@ def find_jobs(
             ``waiting`` and ``dead``. ``ready`` includes prefetched jobs, and ``delayed`` stands for scheduled,
             retrying and sleeping. Default: all.
         limit: The most jobs to return. If more match, the search is incomplete.
-        timeout: Seconds or a ``timedelta`` after which the search stops, and is incomplete.
+        timeout: The time after which the search stops, and is incomplete.
 
     Raises:
         UnknownQueue: No queue has this name.
@@ -131,7 +130,7 @@ async def afind_jobs(
     *,
     states: JobStateOrPhase | Collection[JobStateOrPhase] = JOB_STATES,
     limit: int = 1000,
-    timeout: float | timedelta = 10.0,
+    timeout: Duration = 10.0,
 ) -> FoundJobs:
     """Finds jobs like ``find_jobs``, from async code."""
     finder = _JobFinder(registry.find_route(queue), arguments, states, limit, timeout)
@@ -147,7 +146,7 @@ class _JobFinder:
         arguments: Mapping[str, Any] | None,
         states: str | Collection[str],
         limit: int,
-        timeout: float | timedelta,
+        timeout: Duration,
     ) -> None:
         self._queue = queue
         self._error_prefix = f"find_jobs({queue.job or queue.name!r})"
@@ -155,7 +154,6 @@ class _JobFinder:
         self._states = {states} if isinstance(states, str) else set(states)
         self._limit = limit
         self._tenant = current_tenant()
-        self._seconds: float = in_seconds(timeout)
         self._jobs: dict[str, FoundJob] = {}
         self._undecided_ids: set[str] = set()
         self._held_ids: set[str] = set()
@@ -167,10 +165,10 @@ class _JobFinder:
             raise PostroomError(f"{self._error_prefix}: states is {states!r}; {advice}")
         if not isinstance(limit, int) or limit < 1:
             raise PostroomError(f"{self._error_prefix}: limit is {limit!r}; give a whole number from 1")
-        if not isinstance(self._seconds, int | float) or not self._seconds > 0:
-            raise PostroomError(
-                f"{self._error_prefix}: timeout is {timeout!r}; give seconds or a timedelta, more than 0"
-            )
+        seconds = in_seconds(timeout)
+        if seconds is None or not seconds > 0:
+            raise PostroomError(f"{self._error_prefix}: timeout is {timeout!r}; give {DURATION_FORMS}, more than 0")
+        self._seconds = seconds
 
     def find(self) -> FoundJobs:
         # The outbox comes first, because a job moves from there to the broker.

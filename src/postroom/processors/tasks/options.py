@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
-from datetime import timedelta
 from functools import cached_property
 from typing import Any, Final, Self, cast
 
@@ -21,6 +20,7 @@ from postroom.errors import DeclarationError
 from postroom.extend import (
     OPTIONS,
     Api,
+    Duration,
     Specification,
     option_names,
 )
@@ -53,10 +53,10 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
     """A task with options that override those of its backend. Raises InvalidTask for invalid options."""
 
     max_attempts: int | None = None
-    backoff: float | timedelta | Sequence[float | timedelta] | None = field(default=None, hash=False)
-    retry_for: float | timedelta | None = None
-    timeout: float | timedelta | None = None
-    expires: float | timedelta | None = None
+    backoff: Duration | Sequence[Duration] | None = field(default=None, hash=False)
+    retry_for: Duration | None = None
+    timeout: Duration | None = None
+    expires: Duration | None = None
     retry_rules: Rules = field(default_factory=dict, hash=False)
     max_crashes: int | None = None
     group: str | None = None
@@ -77,8 +77,8 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
     recycle_memory: int | None = None
     max_bytes: int | None = None
     keep_details: bool | None = None
-    burst: tuple[float, float] | None = field(default=None, hash=False)
-    steady: tuple[float, float] | None = field(default=None, hash=False)
+    burst: tuple[Duration, Duration] | None = field(default=None, hash=False)
+    steady: tuple[Duration, Duration] | None = field(default=None, hash=False)
 
     def __new__(cls, **given: Any) -> Self:
         for name in given.keys() - {each.name for each in fields(cls)}:

@@ -1,7 +1,7 @@
 """Crosses every option with every API. This runs in the Django project, because two of the APIs are Django's."""
 
 import re
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import fields
 from itertools import product
 from unittest.mock import patch
@@ -15,6 +15,7 @@ from site_ import tasks
 
 from postroom import BatchWorker, Queue, assign_queue, flow, job
 from postroom.core.executor.executor import declaration_of
+from postroom.core.queues.option_parsers import unchanged
 from postroom.core.queues.option_table import OPTIONS, Api, option_names
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError
@@ -172,6 +173,44 @@ def test_an_option_takes_effect_or_the_api_says_why_not(api, name, caplog):
     else:
         with pytest.raises((DeclarationError, InvalidTask), match=re.escape(reason)):
             declare(name)
+
+
+SPELLED = {
+    "backoff": "2.5s",
+    "retry_for": "2h",
+    "timeout": "0.75m",
+    "expires": "10m",
+    "debounce": "1s",
+    "debounce_max": "2s",
+    "batch_seconds": "0.5s",
+    "keep_results": "1h",
+    "burst": ("10s", "20s"),
+    "steady": ("1s", 2),
+}
+"""The ``EXAMPLES`` of the durations, with units."""
+
+
+@pytest.mark.usefixtures("postroom", "db")
+@pytest.mark.parametrize(
+    ("api", "name"), [(api, name) for api in Api for name in option_names(api) if name in SPELLED]
+)
+def test_a_duration_with_a_unit_declares_the_same_as_its_seconds(api, name):
+    others = {other: EXAMPLES[other] for other in PREREQUISITES.get(name, ())}
+
+    def declare(value):
+        with own_runtime():
+            return DECLARE[api](name, {name: value, **others})
+
+    assert declare(SPELLED[name]) == declare(EXAMPLES[name])
+
+
+def test_each_option_that_takes_a_fraction_is_among_the_durations():
+    def takes(option, value):
+        with suppress(DeclarationError):
+            return option.parser is not unchanged and option.parser(option.name, value) == value
+        return False
+
+    assert {name for name, option in OPTIONS.items() if takes(option, 1.5) or takes(option, (1.5, 2.5))} == {*SPELLED}
 
 
 def test_the_fields_of_a_task_are_its_options():

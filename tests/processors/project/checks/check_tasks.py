@@ -409,7 +409,7 @@ def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
     ({"keep_results": 0}, "give it in the backend's OPTIONS"),
     ({"max_atempts": 1}, "did you mean 'max_attempts'"),
     ({"max_attempts": 0}, "max_attempts is 0, it must be at least 1"),
-    ({"timeout": "1m"}, "timeout is '1m'; give seconds"),
+    ({"timeout": "1 min"}, "timeout is '1 min'; give seconds"),
     ({"backoff": -1}, "give 0 to 31536000 seconds"),
     ({"retry_rules": {KeyError: 1}}, "write {ValueError: RetryRule"),
 ])  # fmt: skip
