@@ -22,6 +22,7 @@ from benchmarks.speed.features import (
     deploys,
     flows,
     history,
+    kinds,
     operations,
     options,
     pages,
@@ -39,6 +40,7 @@ from testbed.waiting import CHILD_ENVIRONMENT
 
 ROWS: dict[str, Row] = {
     **options.ROWS,
+    **kinds.ROWS,
     **rates.ROWS,
     **flows.ROWS,
     **values.ROWS,

@@ -2,10 +2,9 @@
 
 import asyncio
 import time
-from collections.abc import Callable
 from functools import partial
 
-from benchmarks.speed.features.options import SETTLE_SECONDS
+from benchmarks.speed.features.backlogs import SETTLE_SECONDS, Fill
 from benchmarks.speed.features.trial import Row, Trial, cpu_timer, warmed
 from postroom.base.policy.controls import PAUSE_DELAY
 from postroom.base.wire.reserved_names import ALL_QUEUES
@@ -15,9 +14,6 @@ APP = "benchmarks.apps.features.calls"
 CALLS = 100
 BACKLOG = 300
 WARM_UP_JOBS = 10
-
-Fill = Callable[[range], object]
-"""Enqueues a job for each number."""
 
 
 def aenqueue(trial: Trial) -> None:
