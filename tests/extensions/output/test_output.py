@@ -25,7 +25,7 @@ from postroom import (
     rewind_flow,
     write_output,
 )
-from postroom.errors import DeclarationError, JobFailed, PostroomError, ResultTimeout, WrongPayload
+from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout, WrongPayload
 from postroom.extend import current_attempt
 from postroom.extensions import output_reader
 from postroom.extensions.output import writer
@@ -267,13 +267,31 @@ def test_an_attempt_writes_nothing_once_another_has_succeeded(postroom):
     assert list(answer.output(answer.enqueue())) == []
 
 
-def test_a_silent_call_replaces_the_output_of_an_earlier_one_with_its_id(postroom):
+def test_the_first_chunks_count_once_if_the_answer_to_their_write_is_lost(postroom, monkeypatch):
+    start = OutputRows.start
+
+    def lose_answer(rows, *arguments):
+        if start(rows, *arguments):
+            raise BrokerError("the connection is lost")
+        return False
+
+    @job(keep_results=60)
+    def answer() -> None:
+        write_output("a")
+        write_output("b")
+
+    monkeypatch.setattr(OutputRows, "start", lose_answer)
+    chunks = list(answer.output(answer.enqueue()))
+    assert shown(chunks) == ["a", "b"]
+
+
+def test_a_call_replaces_the_output_of_an_earlier_one_with_its_id(postroom):
     @job(keep_results=60)
     def answer(words: list[str]) -> None:
         for word in words:
             write_output(word)
 
-    for words in (["a"], []):
+    for words in (["a"], [], ["b", "c"], ["d"]):
         answer.with_options(job_id="same").enqueue(words)
         postroom.drain()
         assert shown(answer.output("same")) == words

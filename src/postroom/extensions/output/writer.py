@@ -28,7 +28,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import WrongReply, encode_result
 from postroom.base.wire.step_key import StepKey, step_key_in
 from postroom.errors import DeclarationError, WrongPayload
-from postroom.extend import Attempt, current, current_event, running
+from postroom.extend import Attempt, broker, current, current_event, running
 from postroom.extensions.results.argument_hashes import hash_call
 from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.outcome_rows import OutcomeRows
@@ -233,11 +233,11 @@ class OutputWriter:
 
     def flush(self) -> None:
         """Stores all chunks, and confirms their parts. Raises Retry if the broker stays unavailable."""
-        retry_while_unavailable(partial(self._settle, self._confirm))
+        retry_while_unavailable(partial(self._settle, keeps_output=True))
 
     def void(self) -> None:
         """Withdraws the parts that are not confirmed. Raises Retry if the broker stays unavailable."""
-        retry_while_unavailable(partial(self._settle, self._withdraw))
+        retry_while_unavailable(partial(self._settle, keeps_output=False))
 
     def close(self, is_retried: bool, is_cancelled: bool = False) -> None:
         """Ends an attempt that has failed, with one try. Only the last attempt of a job, and a cancelled step, keep
@@ -246,7 +246,7 @@ class OutputWriter:
         if JOB in self._parts:
             keeps_output = not is_retried
         with suppress(Exception):
-            self._settle(self._confirm if keeps_output else self._withdraw)
+            self._settle(keeps_output=keeps_output)
         self._thread = None
         with self._flushing:
             self._buffer.clear()
@@ -256,15 +256,20 @@ class OutputWriter:
         self._is_scheduled = False
         try:
             with self._flushing:
+                self._start_log()
                 self._store_buffer()
         except Exception as error:  # noqa: BLE001 - the next write or ``flush`` tries again
             log.debug("the output of %s cannot be stored yet: %s", self._label, error)
 
-    def _settle(self, settle_part: Callable[[OutputPart], None]) -> None:
+    def _settle(self, *, keeps_output: bool) -> None:
         with self._flushing:
+            has_just_claimed = self._start_log()
             self._store_buffer()
             for part in tuple(self._claimed):
-                settle_part(part)
+                if not keeps_output:
+                    self._withdraw(part)
+                elif not has_just_claimed:
+                    self._confirm(part)
                 self._parts[part].is_closed = True
                 self._claimed.remove(part)
 
@@ -291,6 +296,25 @@ class OutputWriter:
             self._claimed.remove(part)
             state.token = new_id()
             state.stored = None
+
+    def _start_log(self) -> bool:
+        """Claims a job's part together with the buffered chunks, if it is the first to store anything for that job.
+        Returns whether it has. The caller holds ``_flushing``."""
+        state = self._parts.get(JOB)
+        if state is None or state.stored is not None or broker().results is None:
+            return False
+        chunks = [chunk for _, chunk in self._buffer.copy()]
+        if not chunks or _RESTART in chunks:
+            return False
+        token = new_id()  # If the answer is lost, the next try takes over from this token, as from a killed attempt.
+        if not self._rows.start(hash_call(self._queue, self._event), token, chunks):
+            return False
+        for _ in chunks:
+            self._buffer.popleft()
+        state.token = token
+        state.stored = 0
+        self._claimed.add(JOB)
+        return True
 
     def _store_buffer(self) -> None:
         """Stores the chunks that are buffered now. Consecutive chunks form one batch if they belong to the same part

@@ -9,6 +9,7 @@ In a row, ``source`` is the part's key and the token, ``body`` is a JSON array o
 A restart has none. Each part also has a row outside the log, with its name, which release 0.5 has left out.
 """
 
+import time
 from collections.abc import Collection, Sequence
 from hashlib import blake2b
 from typing import Any, Final
@@ -19,7 +20,8 @@ from msgspec import Struct
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.extend import ResultsTable
 
-from .results import DEFAULT_RETENTION, OUTPUT, READ, WRITE, Results
+from .argument_hashes import ARGUMENTS
+from .results import COLUMNS, DEFAULT_RETENTION, OF_EVENT, OUTPUT, READ, WRITE, Results
 
 PAGE_SIZE: Final = 100
 MAX_LATEST: Final = 1000
@@ -46,6 +48,13 @@ AND item <= %s AND body <> %s
 _EMPTY_BATCH: Final = f"""
 UPDATE results SET body = %s WHERE queue = %s AND event = %s AND step = '{OUTPUT}' AND item = %s
 """  # noqa: S608
+_START: Final = f"""
+INSERT INTO results (queue, event, expires, {COLUMNS}) SELECT %s, %s, %s, new_rows.*, %s FROM (
+    VALUES ('{ARGUMENTS}', 0, 0, %s, %s), (%s, 0, 0, '', %s), ('{OUTPUT}', 1, %s, %s, %s)
+) AS new_rows
+WHERE NOT EXISTS (SELECT 1 FROM results WHERE {OF_EVENT}) ON CONFLICT DO NOTHING
+"""  # noqa: S608
+_START_ROWS: Final = 3
 _PARTS: Final = f"""
 SELECT body FROM results WHERE queue = %s AND event = %s AND item = 0 AND substr(step, 1, {len(OUTPUT)}) = '{OUTPUT}'
 """  # noqa: S608
@@ -170,6 +179,16 @@ class OutputRows:
 
     # Writing
 
+    def start(self, hashes: str, token: str, chunks: Sequence[bytes]) -> bool:
+        """Stores the hashes of a job's arguments, begins its part and inserts its first batch. Returns False if the
+        job has rows already. Only a broker's own table takes this, because MySQL would lock other jobs' rows."""
+        now = time.time()
+        arguments = hashes, b"null"
+        part = OUTPUT + JOB.key, msgspec.json.encode(JOB)
+        batch = len(chunks), f"{JOB.key} {token}", _encode_batch(chunks)
+        values = *self._key, now + DEFAULT_RETENTION, now, *arguments, *part, *batch, *self._key
+        return bool(self._table(_START, values, WRITE) == _START_ROWS)
+
     def begin(self, part: OutputPart) -> bool:
         """Notes that a part has output. Returns False if another attempt has noted that."""
         body = msgspec.json.encode(part)
@@ -181,7 +200,7 @@ class OutputRows:
         """Inserts a batch. Returns False if another entry has its number. It is idempotent."""
         row_key = self._event_id, OUTPUT, item
         source = f"{part.key} {token}"
-        body = b"[%b]" % b",".join(chunks)
+        body = _encode_batch(chunks)
         if self.results.add(*row_key, len(chunks), source, body, DEFAULT_RETENTION):
             return True
         stored_row = self.results.one(*row_key)
@@ -260,6 +279,10 @@ class OutputRows:
         an entry that got its number again."""
         statement = f"DELETE {_OF_PART} AND state > 0 AND item < %s AND {condition}"
         self._table(statement, (*self._key, part.key, self.next_item() - 1, value), WRITE)
+
+
+def _encode_batch(chunks: Sequence[bytes]) -> bytes:
+    return b"[%b]" % b",".join(chunks)
 
 
 def _decode_entries(rows: Any) -> list[Entry]:
