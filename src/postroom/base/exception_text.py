@@ -4,7 +4,9 @@ application's code, which may raise as well. The secrets of the current job are 
 import os
 import traceback as tracebacks
 from collections.abc import Callable
-from typing import Final
+from functools import lru_cache
+from types import TracebackType
+from typing import Any, Final
 
 from postroom.base.exception_groups import members_of, sole_cause
 from postroom.base.masking import job_secrets
@@ -15,6 +17,7 @@ MAX_ERROR_LENGTH: Final = 1000
 MAX_NAMED_CAUSES: Final = 5
 MAX_TRACEBACK_LENGTH: Final = 16_384
 MAX_HANDLER_FRAMES: Final = 50
+MAX_FORMATTED_FRAMES: Final = 1000
 
 _PACKAGE_FOLDER: Final = os.path.normpath(f"{__file__}/../..")
 """The folder of the package ``postroom``."""
@@ -81,10 +84,11 @@ def startup_traceback(error: BaseException) -> str:
 def _format_traceback(error: BaseException, limit: int | None, is_hidden: Callable[[str], bool]) -> str:
     """Formats the traceback of an exception and of its causes, without the frames of hidden files."""
     try:
-        trace = tracebacks.TracebackException.from_exception(error, limit=limit, compact=True)
+        first_entry = _skip_hidden(error.__traceback__, is_hidden)
+        trace = tracebacks.TracebackException(type(error), error, first_entry, limit=limit, compact=True)
         chained_trace: tracebacks.TracebackException | None = trace
         while chained_trace is not None:
-            chained_trace.stack[:] = [frame for frame in chained_trace.stack if not is_hidden(frame.filename)]
+            chained_trace.stack = _Stack(frame for frame in chained_trace.stack if not is_hidden(frame.filename))
             chained_trace = chained_trace.__cause__ or chained_trace.__context__
         lines = list(trace.format())
     except BaseException as read_error:  # noqa: BLE001 - it reads the exception's attributes, which may raise anything
@@ -94,6 +98,41 @@ def _format_traceback(error: BaseException, limit: int | None, is_hidden: Callab
         lines = ["Traceback (most recent call last):\n", *tracebacks.format_list(frames)]
         lines.append(f"{type(error).__name__}: (it cannot be shown: reading it raised {type(read_error).__name__})\n")
     return _truncate(job_secrets.masked("".join(lines)), MAX_TRACEBACK_LENGTH)
+
+
+def _skip_hidden(entry: TracebackType | None, is_hidden: Callable[[str], bool]) -> TracebackType | None:
+    """Skips the hidden frames at the start, whose source need not be read. The last frame stays, because Python looks
+    there for the name that was meant."""
+    while entry is not None and entry.tb_next is not None and is_hidden(entry.tb_frame.f_code.co_filename):
+        entry = entry.tb_next
+    return entry
+
+
+class _Stack(tracebacks.StackSummary):
+    """Formats each frame once. Python parses a frame's source twice to underline it, and in an outage all jobs fail
+    with the same frames."""
+
+    def format_frame_summary(self, frame_summary: tracebacks.FrameSummary, **_: Any) -> str:
+        return _format_frame(_Frame(frame_summary))
+
+
+class _Frame:
+    """Equals another if both have the same place in the source. A ``FrameSummary`` ignores its columns for that."""
+
+    def __init__(self, summary: tracebacks.FrameSummary) -> None:
+        self.summary = summary
+        self._place = *summary, summary.end_lineno, summary.colno, summary.end_colno
+
+    def __hash__(self) -> int:
+        return hash(self._place)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Frame) and self._place == other._place
+
+
+@lru_cache(MAX_FORMATTED_FRAMES)
+def _format_frame(frame: _Frame) -> str:
+    return tracebacks.StackSummary().format_frame_summary(frame.summary)
 
 
 def _truncate(text: str, limit: int) -> str:
