@@ -35,14 +35,14 @@ def log_to_application(name: str, level: int, text: str, traceback: str, fields:
     Sentry's SDK patches."""
     restore_own_loggers()  # A startup hook or a job may have configured logging after the import.
     logger = logging.getLogger(name)
-    if not logger.isEnabledFor(level):
+    handlers = [each for each in _effective_handlers(logger) if level >= each.level and not _would_duplicate(each)]
+    if not handlers or not logger.isEnabledFor(level):
         return
     # The exception was raised elsewhere. Formatters append ``stack_info``, and Django's mail to ADMINS keeps it.
     record = logger.makeRecord(name, level, __file__, 0, "%s", (text,), None, extra=fields, sinfo=traceback or None)
     if logger.filter(record):
-        for handler in _effective_handlers(logger):
-            if level >= handler.level and not _would_duplicate(handler):
-                handler.handle(record)
+        for handler in handlers:
+            handler.handle(record)
 
 
 def _effective_handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:

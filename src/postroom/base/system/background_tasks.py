@@ -13,9 +13,9 @@ class BackgroundTasks:
         self._loop = loop
         self.running: dict[asyncio.Task[object], None] = {}  # The dict serves as an ordered set.
 
-    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T], *, eager_start: bool = False) -> asyncio.Task[T]:
         loop = self._loop or asyncio.get_running_loop()
-        task = loop.create_task(work)
+        task = loop.create_task(work, eager_start=eager_start)
         self.running[task] = None
         task.add_done_callback(self._on_task_done)
         return task

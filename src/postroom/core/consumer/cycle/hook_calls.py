@@ -67,9 +67,10 @@ class HookCalls:
 
     async def _wait_for_hooks[T](self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
         """Starts the call, and returns its task when that ends, the timeout passes, or the consumer must exit."""
-        task = self._tasks.start(call)
-        futures: set[asyncio.Future[Any]] = {task, self._exit_notice}
-        await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        task = self._tasks.start(call, eager_start=True)  # Most burials have no hooks to wait for.
+        if not task.done():
+            futures: set[asyncio.Future[Any]] = {task, self._exit_notice}
+            await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         return task
 
     @cached_property
