@@ -468,13 +468,15 @@ Up = (
     | DebuggerStarted
 )
 
-_encode = msgspec.msgpack.Encoder().encode
+_encode_into = msgspec.msgpack.Encoder().encode_into
 
 
-def frame(message: Down | Up) -> bytes:
+def frame(message: Down | Up) -> bytearray:
     """Encodes a message for the socket, with its length prefix."""
-    body = _encode(message)
-    return len(body).to_bytes(4, "little") + body
+    data = bytearray(4)
+    _encode_into(message, data, 4)
+    data[:4] = (len(data) - 4).to_bytes(4, "little")
+    return data
 
 
 class Frames:
@@ -494,7 +496,7 @@ class Frames:
             end = start + 4 + int.from_bytes(buffer[start : start + 4], "little")
             if len(buffer) < end:
                 break
-            messages.append(self._decode(memoryview(buffer)[start + 4 : end].tobytes()))
+            messages.append(self._decode(memoryview(buffer)[start + 4 : end]))
             start = end
         del buffer[:start]
         return messages

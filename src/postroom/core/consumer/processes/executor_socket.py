@@ -22,7 +22,7 @@ class ExecutorSocket:
         self._loop = loop
         self._frames = Frames(Up)
         self._unsent_data = bytearray()
-        self._buffered_frames: list[bytes] = []
+        self._is_full = False
         loop.add_reader(self._socket, on_readable)
 
     def send(self, message: Down) -> None:
@@ -32,37 +32,30 @@ class ExecutorSocket:
 
     def buffer(self, message: Down) -> None:
         """Keeps a message for the next ``flush``. Each write wakes the executor, which may take our core."""
-        self._buffered_frames.append(frame(message))
+        if self._unsent_data:
+            self._unsent_data += frame(message)
+        else:  # A message may have many megabytes, so it is not copied.
+            self._unsent_data = frame(message)
 
     def flush(self) -> None:
         """Writes the buffered messages. Whatever does not fit into the socket follows when that is writable
         again."""
-        if not self._buffered_frames:
-            return
-        data = b"".join(self._buffered_frames)
-        self._buffered_frames.clear()
-        if self._unsent_data:
-            self._unsent_data += data
-            return
-        try:
-            bytes_sent = self._socket.send(data)
-        except BlockingIOError:
-            bytes_sent = 0
-        except OSError:
-            return
-        if bytes_sent < len(data):
-            self._unsent_data += data[bytes_sent:]
-            self._loop.add_writer(self._socket, self._on_writable)
+        if self._unsent_data and not self._is_full:
+            self._write()
 
-    def _on_writable(self) -> None:
+    def _write(self) -> None:
         try:
             bytes_sent = self._socket.send(self._unsent_data)
         except BlockingIOError:
-            return
+            bytes_sent = 0
         except OSError:
             bytes_sent = len(self._unsent_data)
         del self._unsent_data[:bytes_sent]
-        if not self._unsent_data:
+        was_full = self._is_full
+        self._is_full = bool(self._unsent_data)
+        if self._is_full and not was_full:
+            self._loop.add_writer(self._socket, self._write)
+        elif was_full and not self._is_full:
             self._loop.remove_writer(self._socket)
 
     def send_with_descriptors(self, message: Down, descriptors: Sequence[int]) -> None:
