@@ -62,21 +62,31 @@ def progress_in(row: ResultRow) -> Progress | None:
 def set_done(table: ResultsTable, kept_results: Sequence[KeptResult]) -> bool:
     """Stores results in the place of any earlier outcomes. Returns whether there were none, which takes a single
     statement. Only a broker's own table takes several results at once."""
+    insert, values = _make_insert(kept_results)
+    if table(insert + _OR_KEEP, values, WRITE) == 2 * len(kept_results):
+        return True
+    if len(kept_results) > 1:
+        replace_done(table, kept_results)
+    else:  # The application's database may be MySQL, which cannot replace rows in that way.
+        (kept,) = kept_results
+        OutcomeRows(table, kept.queue).replace_result(kept)
+    return False
+
+
+def replace_done(table: ResultsTable, kept_results: Sequence[KeptResult]) -> None:
+    """Stores results in a broker's own table with a single statement, whatever rows their events have."""
+    insert, values = _make_insert(kept_results)
+    table(insert + _OR_REPLACE, values, WRITE)
+
+
+def _make_insert(kept_results: Sequence[KeptResult]) -> tuple[str, list[object]]:
     now = time.time()
     latest_results = {(kept.queue, kept.event): kept for kept in kept_results}
     values: list[object] = []
     for kept in latest_results.values():
         values += kept.queue, kept.event, now + kept.retention, kept.source, kept.body, now
         values += kept.queue, kept.event, kept.hashes, kept.tenant, now
-    insert = _INSERT + ", ".join([_RESULT_VALUES] * len(latest_results))
-    if table(insert + _OR_KEEP, values, WRITE) == 2 * len(kept_results):
-        return True
-    if len(kept_results) > 1:
-        table(insert + _OR_REPLACE, values, WRITE)
-    else:  # The application's database may be MySQL, which lacks that clause.
-        (kept,) = kept_results
-        OutcomeRows(table, kept.queue).replace_result(kept)
-    return False
+    return _INSERT + ", ".join([_RESULT_VALUES] * len(latest_results)), values
 
 
 class OutcomeRows(Results):

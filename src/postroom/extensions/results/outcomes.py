@@ -39,7 +39,7 @@ from postroom.extend import (
 )
 
 from .argument_hashes import hash_call
-from .outcome_rows import KeptResult, OutcomeRows, encode_tenant, set_done
+from .outcome_rows import KeptResult, OutcomeRows, encode_tenant, replace_done, set_done
 from .output_rows import JOB, OutputRows
 from .result_notes import describe_problem, write_note
 from .results import END_OF_TIME, find_results, results
@@ -280,7 +280,11 @@ def _store_together(writes: list[_ResultWrite]) -> None:
     """Stores results of one epoch. For an event without output, it discards what earlier runs have written."""
     first = writes[0]
     table = handler_table(first.kept.queue, first.epoch)
-    are_first = set_done(table, [write.kept for write in writes])
+    kept_results = [write.kept for write in writes]
+    if broker().results is not None and all(write.has_output for write in writes):
+        replace_done(table, kept_results)  # Their output has stored the hashes, so an insert would conflict.
+        return
+    are_first = set_done(table, kept_results)
     for write in writes:
         if not write.has_output and (write.is_repeated or not are_first):
             OutputRows(table, write.kept.queue, write.kept.event).void(JOB)
