@@ -11,6 +11,14 @@ def upgrade_by_copying(data, version):
     return dict(data)
 
 
+def small_cost(arguments):
+    return 1
+
+
+def larger_cost(arguments):
+    return 2
+
+
 KEY = "task"
 """A field that the payload must have. The payload of a Django task has it too."""
 
@@ -30,6 +38,8 @@ EXAMPLES = {
     "missed": "all",
     "limit": 3,
     "rate": "100/s",
+    "cost": small_cost,
+    "cost_rate": "1000/10s",
     "limit_by": KEY,
     "total_limit": 4,
     "total_rate": "200/s",
@@ -80,6 +90,8 @@ OTHER_EXAMPLES = {
     "missed": "latest",
     "limit": 1,
     "rate": "5/s",
+    "cost": larger_cost,
+    "cost_rate": "50/s",
     "limit_by": OTHER_KEY,
     "total_limit": 2,
     "total_rate": "6/s",
@@ -115,6 +127,8 @@ OTHER_EXAMPLES = {
 
 PREREQUISITES = {
     "missed": ("every",),
+    "cost": ("cost_rate",),
+    "cost_rate": ("cost",),
     "limit_by": ("limit",),
     "keep": ("unique_by",),
     "debounce": ("unique_by",),
@@ -123,3 +137,6 @@ PREREQUISITES = {
     "version": ("upgrade",),
 }
 """The other options that an option needs, where the API takes them."""
+
+INSEPARABLE = {"cost", "cost_rate"}
+"""The options whose prerequisites cannot be given without them."""

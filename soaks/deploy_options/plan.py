@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import Struct
 
 from postroom.core.queues.option_table import OPTIONS
-from testbed.option_examples import EXAMPLES, OTHER_EXAMPLES, PREREQUISITES
+from testbed.option_examples import EXAMPLES, INSEPARABLE, OTHER_EXAMPLES, PREREQUISITES
 
 STAGES = ("removed", "added", "changed", "rolled back")
 """The releases go through these stages in a cycle, so release 0 has none of the options."""
@@ -66,6 +66,9 @@ def jobs_of(release: int, *, is_rabbitmq: bool) -> dict[str, dict[str, Any]]:
         options = {}
         if stage != "removed":
             options = {**prerequisites, name: values[name]}
+        if name in INSEPARABLE:
+            jobs[name] = options
+            continue
         jobs[name] = {**prerequisites, **options}
         if prerequisites:
             jobs[f"{name}.together"] = options

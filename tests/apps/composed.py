@@ -70,6 +70,7 @@ OPTIONS = {
     "limit_by": (work, {"concurrency": CALLS}, {"limit": 1, "limit_by": "key"}),
     "order_by": (work, {"concurrency": CALLS}, {"order_by": "key"}),
     "rate": (work, {"concurrency": CALLS}, {"rate": "1/s"}),
+    "cost_rate": (work, {"concurrency": CALLS, "cost": lambda arguments: 10}, {"cost_rate": "10/s"}),
 }
 
 

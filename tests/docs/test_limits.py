@@ -40,6 +40,8 @@ def expected() -> dict[str, list[float]]:
         "the name of a job": [100],  # see test_limits_without_a_constant_are_enforced
         "the argument `name`": of("base.wire.headers", "MAX_NAME_LENGTH"),
         "a key": of(message, "MAX_KEY_BYTES"),
+        "a job's `cost`": [],
+        "the period of a rate": of(message, "MAX_DELAY", unit=DAY),
         "a delay": of(message, "MAX_DELAY", unit=DAY),
         "`retry_for`": of(message, "MAX_DELAY", unit=DAY),
         "the time for which `once=True`": of("extensions.inbox.cleanup", "KEPT", unit=DAY),

@@ -31,6 +31,8 @@ NOT_DRAWN = {
     "upgrade": "as for version",
     "expires": "it is only the default of a publish's own expires",
     "debounce_max": "each drawn debounce has its default, which takes the same path",
+    "cost": "the checker does not judge costs; test_rate_limits_costs.py does",
+    "cost_rate": "as for cost",
     "total_rate": "the reference model of the lines draws it",
     "group": "it selects queues, and the checker expects every consumer to serve all",
     "priority": "the checker does not judge the shares of queues; test_consumer_groups_and_priorities.py does",

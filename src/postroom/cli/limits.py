@@ -31,6 +31,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("--key", metavar="K", help="show or change only this key, such as a customer's id")
     parser.add_argument("--limit", metavar="N", help="how many jobs of the key may run at a time, or default")
     parser.add_argument("--rate", metavar="R", help="how often a job of the key may start, such as 100/m, or default")
+    parser.add_argument("--cost-rate", metavar="R", help="what the key's jobs may cost, such as 60000/m, or default")
     parser.add_argument("--total-limit", metavar="N", help="like --limit, for the whole queue")
     parser.add_argument("--total-rate", metavar="R", help="like --rate, for the whole queue")
     parser.add_argument(
@@ -82,7 +83,12 @@ def _format_limits(queue_limits: QueueLimits, closed_for: float) -> str:
     rows += [
         [f"key {key.key!r}", *_cells(queue_limits.declared_per_key, key), _state(key)] for key in queue_limits.keys
     ]
-    lines = [table(("FOR", "LIMIT", "RATE", "STATE"), rows)]
+    headings = ["FOR", "LIMIT", "RATE", "COST RATE", "STATE"]
+    if not queue_limits.counts_costs:
+        column = headings.index("COST RATE")
+        for row in (headings, *rows):
+            del row[column]
+    lines = [table(headings, rows)]
     if queue_limits.declared_total is None:
         lines.append(f"no declaration of {safe(queue_limits.queue)} with limits or keys is known")
     if queue_limits.has_more_keys:
@@ -97,7 +103,11 @@ def _format_limits(queue_limits: QueueLimits, closed_for: float) -> str:
 
 def _cells(declared: LimitValues | None, changed: LimitValues) -> list[str]:
     declared = declared or LimitValues()
-    return [describe_limit(declared.limit, changed.limit), describe_limit(declared.rate, changed.rate)]
+    return [
+        describe_limit(declared.limit, changed.limit),
+        describe_limit(declared.rate, changed.rate),
+        describe_limit(declared.cost_rate, changed.cost_rate),
+    ]
 
 
 def _queue_state(closed_for: float) -> str:

@@ -8,9 +8,9 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.base.policy.controls import Control, Setting, new_controls
+from postroom.base.policy.controls import COST_RATES, RATES, Control, Setting, new_controls
 from postroom.base.policy.key_rules import QUEUE, KeyRules, StartLimits
-from postroom.base.system.durations import UNIT_SECONDS
+from postroom.base.policy.rates import describe_rate
 from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole, steps_queue
@@ -26,17 +26,16 @@ from postroom.errors import PostroomError
 
 DEFAULT: Final = "default"
 """What an operator types to restore the declared value."""
-LIMIT_SETTINGS: Final = (Setting.LIMIT, Setting.RATE, Setting.TOTAL_LIMIT, Setting.TOTAL_RATE)
+LIMIT_SETTINGS: Final = tuple(setting for setting in Setting if setting is not Setting.PAUSED)
 PAGE_SIZE: Final = 1000
-
-_RATES: Final = (Setting.RATE, Setting.TOTAL_RATE)
 
 
 class LimitValues(Struct):
-    """A limit and a rate, as users write them. None means that it is not set."""
+    """A limit and the rates, as users write them. None means that it is not set."""
 
     limit: int | None = None
     rate: str | None = None
+    cost_rate: str | None = None
 
 
 class KeyLimits(LimitValues, kw_only=True):
@@ -69,6 +68,10 @@ class QueueLimits(Struct):
     keys: list[KeyLimits]
     has_more_keys: bool
     has_unused: bool
+
+    @property
+    def counts_costs(self) -> bool:
+        return any(values and values.cost_rate for values in (self.declared_total, self.declared_per_key))
 
 
 class LimitChange(Struct, frozen=True):
@@ -156,7 +159,7 @@ def read_limits(store: ControlStore, queue: str, max_keys: int, key: str | None 
     for control in store.of_keys(queue, {"", *keys}):
         if control.is_total:
             if not _is_unused(control, rules):
-                _copy_value(control, total)
+                _copy_value(control, rules, total)
         elif control.key in keys:
             _copy_key_setting(control, rules, keys[control.key])
     queue_limits = QueueLimits(
@@ -185,14 +188,16 @@ def _copy_key_setting(control: Control, rules: KeyRules | None, limits: KeyLimit
     elif control.setting is Setting.PAUSED:
         limits.paused_at = control.changed_at
     else:
-        _copy_value(control, limits)
+        _copy_value(control, rules, limits)
 
 
-def _copy_value(control: Control, values: LimitValues) -> None:
+def _copy_value(control: Control, rules: KeyRules | None, values: LimitValues) -> None:
     if control.value is None:
         return
-    if control.setting in _RATES:
-        values.rate = _format_rate(control.value)
+    if control.setting in RATES:
+        values.rate = describe_rate(control.value)
+    elif control.setting in COST_RATES:
+        values.cost_rate = _describe_cost_rate(rules, control.value)
     else:
         values.limit = int(control.value)
 
@@ -315,7 +320,8 @@ def _describe_change(
     if new_control.setting is not Setting.PAUSED:
         old_text = _format_value(rules, new_control, old_value)
         new_text = _format_value(rules, new_control, new_control.value)
-        return LimitChange("limit", f"changed the {new_control.setting} of {subject} from {old_text} to {new_text}")
+        option = new_control.setting.option
+        return LimitChange("limit", f"changed the {option} of {subject} from {old_text} to {new_text}")
     if new_control.value is not None:
         return LimitChange("pause_key", f"paused {subject}")
     if old_value is not None:
@@ -326,18 +332,24 @@ def _describe_change(
 
 
 def _format_value(rules: KeyRules | None, control: Control, value: float | None) -> str:
-    is_rate = control.setting in _RATES
     if value is not None:
-        return _format_rate(value) if is_rate else str(int(value))
+        values = LimitValues()
+        _copy_value(structs.replace(control, value=value), rules, values)
+        return describe_limit(_select(values, control.setting))
     if rules is None:
         return DEFAULT
     line = control.line_in(rules)
     if line is None:
         return DEFAULT
     level = line[:1]  # The name of a line is its level, followed by its key.
-    declared_values = _to_limit_values(rules.limits[level])
-    declared_value = declared_values.rate if is_rate else declared_values.limit
+    declared_value = _select(_to_limit_values(rules.limits[level]), control.setting)
     return f"{DEFAULT} ({describe_limit(declared_value)})"
+
+
+def _select(values: LimitValues, setting: Setting) -> int | str | None:
+    if setting in COST_RATES:
+        return values.cost_rate
+    return values.rate if setting in RATES else values.limit
 
 
 def _is_unused(control: Control, rules: KeyRules | None) -> bool:
@@ -349,14 +361,14 @@ def _is_unused(control: Control, rules: KeyRules | None) -> bool:
 def _to_limit_values(limits: StartLimits) -> LimitValues:
     values = LimitValues(limit=limits.at_once or None)
     if limits.interval:
-        values.rate = _format_rate(limits.interval)
+        values.rate = describe_rate(limits.interval)
+    if limits.cost_rate is not None:
+        values.cost_rate = describe_rate(limits.cost_rate.interval, limits.cost_rate.period)
     return values
 
 
-def _format_rate(interval: float) -> str:
-    """Returns a rate in the shortest unit that has a whole number of starts."""
-    for unit, seconds in UNIT_SECONDS.items():
-        starts = seconds / interval
-        if math.isclose(starts, round(starts)):
-            return f"{round(starts)}/{unit}"
-    return f"{1 / interval:g}/s"
+def _describe_cost_rate(rules: KeyRules | None, interval: float) -> str:
+    """Returns a changed cost rate, if possible in the period of the declared one."""
+    if rules is None or rules.cost_rate is None:
+        return describe_rate(interval)
+    return describe_rate(interval, rules.cost_rate.period)

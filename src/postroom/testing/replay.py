@@ -10,6 +10,7 @@ from typing import NoReturn
 from msgspec import Struct, structs
 
 from postroom.base.databases.namespaces import make_prefix
+from postroom.base.policy.verdict import FailureKind
 from postroom.base.settings import TEST_BROKER, HistoryOptions
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
@@ -204,15 +205,19 @@ class _ReplayDrain(Drain):
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
         """Discards a failed event, because its burial would call the application's ``on_buried``."""
-        for events, outcome, error in outcomes:
-            if isinstance(outcome, Failed):
+        kept_outcomes = []
+        for result in outcomes:
+            events, outcome, error = result
+            if not isinstance(outcome, Failed) or outcome.kind is FailureKind.UNCOSTED:
+                kept_outcomes.append(result)
+            else:
                 if self.failure is None:
                     self.failure = outcome
                     self.error = error
                 for event in events:
                     self.settlement.discard_item(event)
                 self.stop()
-        super().settle([result for result in outcomes if not isinstance(result.outcome, Failed)])
+        super().settle(kept_outcomes)
 
     def take_others(self) -> None:
         with self.broker.lock:

@@ -4,9 +4,11 @@ import math
 import time
 
 import pytest
+from msgspec import structs
 
 from postroom.base.policy.controls import Setting, new_controls
-from postroom.base.policy.key_rules import KeyRules, StartLimits
+from postroom.base.policy.key_rules import KeyRules, StartLimits, Throttle
+from postroom.base.policy.rates import CostRate
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.lines import closures
@@ -153,3 +155,34 @@ def test_more_changes_than_a_round_applies_all_take_effect(tenants, broker, queu
     keys = [*map(str, range(MAX_CHANGES + 10)), "a"]
     broker.controls.change([new_controls(queue, TWO_EACH, key, {Setting.LIMIT: 3}, time.time())[0] for key in keys])
     tenants.expect("a", waiting=0)
+
+
+DAILY_COSTS = KeyRules(Throttle(by_key=True, cost_rate=CostRate(864.0, 100, 86_400)), fields=TWO_EACH.fields)
+
+
+def test_the_wait_for_a_cost_outlives_its_consumer_and_a_deploy_until_its_rate_is_raised(site, tenants):
+    calls = [("a", 0), ("a", 50), ("a", 1), ("b", 50), ("b", 1)]
+    messages = [Message(new_id(), b"{}", {h.LIMIT_KEY: key, h.COST: cost}, time.time()) for key, cost in calls]
+    tenants.broker.publish(tenants.queue, messages, 0, 30)
+    tenants.serve(DAILY_COSTS)
+    tenants.consumer.ack(tenants.expect("aab", waiting=2))
+    tenants.consumer.close()
+    tenants.consumer = site.consumer()
+    tenants.serve(structs.replace(DAILY_COSTS, priorities=True))
+    tenants.expect("", waiting=2)
+    controls = new_controls(tenants.queue, DAILY_COSTS, "b", {Setting.COST_RATE: "1000/s"}, time.time())
+    tenants.broker.controls.change(controls)
+    tenants.expect("b", waiting=1)
+
+
+def test_a_cost_rate_is_stored_beside_the_rate_of_its_key(tenants):
+    store = tenants.broker.controls
+    for key in ("a", "b"):
+        values = {Setting.RATE: "2/s", Setting.COST_RATE: "4/s"}
+        store.change(new_controls(tenants.queue, DAILY_COSTS, key, values, time.time()))
+    stored = {control.setting: control.value for control in store.of_keys(tenants.queue, ["a"])}
+    assert stored == {Setting.RATE: 0.5, Setting.COST_RATE: 0.25}
+    listed = [("", "")]
+    while page := store.of_queue(tenants.queue, 1, listed[-1]):
+        listed.append((page[0].key, page[0].setting))
+    assert sorted(listed[1:]) == [("a", "cost_rate"), ("a", "rate"), ("b", "cost_rate"), ("b", "rate")]

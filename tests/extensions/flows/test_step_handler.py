@@ -42,9 +42,10 @@ EXPECTED = {
     "limit_by": (4, lambda stage: most_at_once(stage) == 1, None),
     "order_by": (4, lambda stage: most_at_once(stage) == 1, None),
     "rate": (4, lambda stage: min(gaps(stage)) > 0.9, None),
+    "cost_rate": (4, lambda stage: min(gaps(stage)) > 0.9, None),
 }
 TESTED_BELOW = {"queue", "once", "using", "unique_by", "max_bytes", "version", "upgrade", "keep_results", "every"}
-TESTED_WITH_JOBS = {"formerly", "expires"}
+TESTED_WITH_JOBS = {"formerly", "expires", "cost"}
 OF_KEYS = {"fair_by", "priorities", "keep", "debounce", "debounce_max"}
 """These only change the order of the queue's events, or go with ``unique_by``. See ``test_job_keys``."""
 OF_THE_QUEUE = {

@@ -387,7 +387,7 @@ def seconds_without_progress(reports: Sequence[ConsumerReport]) -> float:
 def _stuck_threshold(reports: Sequence[ConsumerReport], thresholds: CheckThresholds) -> float:
     """Returns the seconds without a finished event after which the queue counts as stuck. Slow events and a low rate
     limit extend that time."""
-    intervals = [report.limited.interval for report in reports if report.limited]
+    intervals = [report.limited.longest_interval for report in reports if report.limited]
     mean = pooled_capacity(reports).mean or 0.0
     usual_gap = max([mean, *intervals])
     return max(thresholds.stuck, TOLERATED_RUNS * usual_gap)
@@ -425,7 +425,7 @@ def _judge_healthy(observation: QueueObservation, seconds: float | None = None) 
 def _judge_starting(observation: QueueObservation, thresholds: CheckThresholds, seconds: float) -> Judgement:
     """Judges a backlog whose consumers have finished nothing in their first ``seconds``. It is too early to call the
     queue stuck, but it may have been before a restart, which does not show that it works."""
-    if any(report.limited and seconds < report.limited.interval for report in observation.reports):
+    if any(report.limited and seconds < report.limited.longest_interval for report in observation.reports):
         return Judgement(Level.OK, CheckState.STARTING, seconds)  # Its rate may have allowed no start yet.
     longest_wait = min(observation.oldest or 0.0, observation.resumed)
     is_doubtful = seconds > UNPROVEN_AFTER or longest_wait > thresholds.stuck

@@ -7,12 +7,14 @@ A *line* holds the waiting events that share a key, and its *level* is the kind 
 from functools import cached_property
 from typing import Final, Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire import stored_keys
 from postroom.base.wire.message import Headers, bounded_key
 from postroom.base.wire.tenants import tenant_of
+
+from .rates import CostRate
 
 Keep = Literal["latest", "first"]
 
@@ -38,6 +40,11 @@ class StartLimits(Struct, frozen=True, gc=False):
     at_once: int = 0
     interval: float = 0.0
     is_paused: bool = False
+    cost_rate: CostRate | None = None
+
+    @property
+    def has_rate(self) -> bool:
+        return self.interval > 0 or self.cost_rate is not None
 
 
 UNLIMITED: Final = StartLimits()
@@ -48,13 +55,18 @@ LimitedLines = tuple[tuple[str, StartLimits], ...]
 
 
 class Throttle(Struct, frozen=True):
-    """The options ``limit`` and ``rate``, as workers of all releases store them and as RabbitMQ's gate enforces them.
+    """The options ``limit``, ``rate`` and ``cost_rate``, as workers store them and as RabbitMQ's gate enforces them.
     With ``by_key``, they count each key separately. With ``unique``, that key is the one of ``unique_by``."""
 
     at_once: int = 0
     interval: float = 0.0
     by_key: bool = False
     unique: bool = False
+    cost_rate: CostRate | None = None
+
+    @property
+    def limits(self) -> StartLimits:
+        return StartLimits(self.at_once, self.interval, cost_rate=self.cost_rate)
 
     @property
     def level(self) -> str:
@@ -109,7 +121,7 @@ class KeyRules(Struct, frozen=True, dict=True):
         """The declared limits of each level."""
         limits = {QUEUE: self.total or UNLIMITED, TENANT: UNLIMITED, ORDER: ONE_AT_A_TIME, UNIQUE: ONE_AT_A_TIME}
         if self.throttle is not None:
-            limits[self.throttle.level] = StartLimits(self.throttle.at_once, self.throttle.interval)
+            limits[self.throttle.level] = self.throttle.limits
         return limits
 
     @cached_property
@@ -124,14 +136,19 @@ class KeyRules(Struct, frozen=True, dict=True):
 
     @cached_property
     def has_rate(self) -> bool:
-        return any(limits.interval for limits in self.limits.values())
+        return any(limits.has_rate for limits in self.limits.values())
+
+    @cached_property
+    def cost_rate(self) -> CostRate | None:
+        """The declared cost rate, whichever level it counts."""
+        return next((limits.cost_rate for limits in self.limits.values() if limits.cost_rate is not None), None)
 
     @cached_property
     def has_limits_per_key(self) -> bool:
         """Whether ``limit`` and ``rate`` count each key. Beside ``unique_by`` alone, they are stored as ``total``."""
         if self.throttle is None or not self.throttle.by_key:
             return False
-        return not self.throttle.unique or self.total is None or self.throttle.interval > 0
+        return not self.throttle.unique or self.total is None or self.throttle.limits.has_rate
 
     @cached_property
     def is_exclusive(self) -> bool:
@@ -147,6 +164,12 @@ class KeyRules(Struct, frozen=True, dict=True):
             if level != UNIQUE and self.limits[level].at_once:
                 return level
         return None
+
+    def without_costs(self) -> KeyRules:
+        """Returns the rules as release 0.11 stores them again after it has read them."""
+        throttle = self.throttle and structs.replace(self.throttle, cost_rate=None)
+        total = self.total and structs.replace(self.total, cost_rate=None)
+        return structs.replace(self, throttle=throttle, total=total)
 
     def why_lines_are_needed(self) -> str:
         """Returns what RabbitMQ cannot enforce, and what to do instead. Returns an empty string if it can do all."""

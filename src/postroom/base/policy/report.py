@@ -94,10 +94,15 @@ class LimitReport(Struct, frozen=True):
     """The state of a queue's limits in one consumer. Of several limits, it has those that delay the backlog most."""
 
     at_once: int  # the concurrency limit; 0 for none
-    interval: float  # seconds from one start to the next
+    interval: float  # seconds from one start to the next, at the recent costs
     put_off: int  # events that the consumer has postponed because of the limits
     most: int | None  # the largest known backlog of a single key; None if the limits are not by key
     key: str = ""  # the key with that backlog
+    max_cost_wait: float = 0.0  # seconds after the most expensive start that a cost rate allows
+
+    @property
+    def longest_interval(self) -> float:
+        return max(self.interval, self.max_cost_wait)
 
     def least_time(self, events: int, mean: float, key_means: Mapping[str, float]) -> float:
         """Returns the seconds that a backlog needs under these limits. An event runs for ``mean`` seconds, unless

@@ -81,6 +81,7 @@ class FailureKind(StrEnum):
         REPUBLISHED  the handler published its own retry  no                     acknowledged
         CANCELLED    it was cancelled while it ran        no                     acknowledged
         EXPIRED      its deadline passed before it ran    no                     acknowledged
+        UNCOSTED     it has no cost for its cost_rate     no                     put back with its cost
 
     A request is retried or buried only after RETRY or BURY. Otherwise it is acknowledged, and the error is its reply.
     The capitalised value of a kind appears as the name of an error in replies and in ``StepFailed``.
@@ -95,6 +96,7 @@ class FailureKind(StrEnum):
     REPUBLISHED = "republished"
     CANCELLED = "cancelled"
     EXPIRED = "expired"
+    UNCOSTED = "uncosted"
 
     @property
     def discards(self) -> bool:

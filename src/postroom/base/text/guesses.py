@@ -46,6 +46,7 @@ OPTIONS: Final = _by_guess(
         ),
         "@job(timeout=…)": "time_limit soft_time_limit job_timeout start_to_close_timeout",
         "@job(rate=…)": "rate rate_limit ratelimit throttle",
+        "@job(cost=…, cost_rate=…)": "cost cost_rate weight token_rate tokens_per_minute",
         "@job(limit=…)": "limit concurrency_limit max_jobs",
         "@job(total_limit=…)": "total_limit global_limit global_concurrency",
         "@job(total_rate=…)": "total_rate global_rate global_rate_limit",

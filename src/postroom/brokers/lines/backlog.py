@@ -63,7 +63,7 @@ def _find_wait(lines: Lines, name: str, state: KeyState) -> tuple[KeyWait, float
     root = lines.head.root
     if 0 < lines.limits.get(QUEUE).at_once <= sum(root.running.values()):
         return KeyWait.QUEUE_LIMIT, None
-    if root.next_start > lines.now:
+    if root.paced_until > lines.now:
         return KeyWait.QUEUE_RATE, None
     return KeyWait.TURN, None
 

@@ -46,6 +46,8 @@ class LinesCache:
             rules = self._rules
             if rules.total is not None and lines.head.rules == structs.replace(rules, total=None):
                 lines.head.rules = rules  # A total that a deploy adds changes no line.
+            if rules.cost_rate is not None and lines.head.rules == rules.without_costs():
+                lines.head.rules = rules  # Nor does a cost rate, which a worker of release 0.11 keeps removing.
             if lines.head.rules != rules:
                 return self._rebuild(start, outdated_lines=lines)
         if not start.holders.issubset(lines.head.holders):  # A session has taken events without the lines.

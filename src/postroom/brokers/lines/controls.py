@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.policy.controls import Control, Setting
+from postroom.base.policy.controls import COST_RATES, Control, Setting
 from postroom.base.policy.key_rules import QUEUE, KeyRules, StartLimits
 
 from .rows import MAX_CACHED
@@ -95,4 +95,7 @@ class LineLimits:
             return limits
         if control.setting in (Setting.LIMIT, Setting.TOTAL_LIMIT):
             return structs.replace(limits, at_once=int(control.value))
+        if control.setting in COST_RATES:
+            assert self.rules.cost_rate is not None  # Otherwise the control has no line.
+            return structs.replace(limits, cost_rate=structs.replace(self.rules.cost_rate, interval=control.value))
         return structs.replace(limits, interval=control.value)

@@ -15,6 +15,7 @@ from msgspec import msgpack
 
 from postroom.base.policy.controls import Setting
 from postroom.base.policy.key_rules import ORDER, QUEUE, TENANT, UNIQUE, UNLIMITED, LimitedLines, LinePath
+from postroom.base.policy.rates import advance_start, wait_after
 from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
@@ -38,12 +39,8 @@ from .rows import (
 from .tree import DUPLICATES, HAND_PREFIX, LineTree, leaf
 from .unique import UniqueKeys, make_winner
 
-START_TOLERANCE: Final = 0.02
-"""The seconds by which a start may be late without delaying all that follow."""
 START_TICK: Final = 0.005
 """The starts that become due within so many seconds are made together, because each wake-up has a cost."""
-BURST_MARGIN: Final = 1.03
-"""The factor by which a high rate is slowed, so that no second exceeds it even while late starts catch up."""
 MAX_TIMERS: Final = 500
 """The number of timers that one call of ``wake`` handles."""
 MAX_SKIPPED: Final = 5000
@@ -132,6 +129,7 @@ class Lines:
                 line.held_until = 0.0
             if line.interval and line.next_start > self.now:
                 self._tree.rescale(name, last_start_at=line.next_start - line.interval)
+            self._tree.rescale_cost(name, line)
             self._tree.offer(name)
 
     @property
@@ -252,13 +250,14 @@ class Lines:
     def next_timer(self) -> float:
         """The time at which the clock alone may let an event start. It is valid after ``changes``."""
         root = self.head.root
-        if root.waiting and root.next_start > self._tree.now:
-            return min(self.head.next_timer, root.next_start)
+        if root.waiting and root.paced_until > self._tree.now:
+            return min(self.head.next_timer, root.paced_until)
         return self.head.next_timer
 
     def take(self, holder: int, max_events: int, *, skips_cancelled: bool = False) -> list[TakenEvent]:
         """Hands up to ``max_events`` events that may start now to a session. Only one that can run uses up a rate:
-        cancelled ones are skipped, and expired ones are handed over without counting."""
+        cancelled ones are skipped, and those that have expired or lack their cost are handed over without
+        counting."""
         self._checks_existence = skips_cancelled or self.rules.has_rate
         events: list[TakenEvent] = []
         for _ in range(max_events + MAX_SKIPPED):
@@ -329,7 +328,7 @@ class Lines:
         """Returns whether a session alone fills a line's limit, and nothing else limits that line."""
         *ancestors, name = (QUEUE, *path)
         limits = self.limits.get(name)
-        if limits.interval or any(self.limits.get(ancestor) != UNLIMITED for ancestor in ancestors):
+        if limits.has_rate or any(self.limits.get(ancestor) != UNLIMITED for ancestor in ancestors):
             return False
         return 0 < limits.at_once <= slots and self._tree.line(name).running == {holder: limits.at_once}
 
@@ -397,18 +396,31 @@ class Lines:
             self._events.load(entry for entry in entries[:PAGE_SIZE] if isinstance(entry, int))
 
     def _record_start(self, holder: int, number: int, path: LinePath) -> None:
-        """Counts an event as running in each of its lines, and against their rates unless it has expired."""
-        has_expired = self._checks_existence and self._events.has_expired(number, self.now)
+        """Counts an event as running in each of its lines, and against their rates unless it will not run."""
+        cost = self._find_cost(number)
         for name in (QUEUE, *path):
             line = self._tree.line(name)
             line.running[holder] = line.running.get(holder, 0) + 1
-            if has_expired:
+            if cost is None:
                 continue
             line.starts += 1
-            if interval := self.limits.get(name).interval:
-                line.next_start = advance_start(line.next_start, self.now, interval)
-                line.interval = interval
+            limits = self.limits.get(name)
+            if limits.cost_rate is not None:
+                saved = limits.cost_rate.saved(line.next_start, line.next_cost)
+                self._tree.count_cost(name, cost, started_at=advance_start(line.next_cost, self.now, 0.0, saved))
                 line.last_start = number
+            if limits.interval:
+                line.next_start = advance_start(line.next_start, self.now, wait_after(limits.interval))
+                line.interval = limits.interval
+                line.last_start = number
+
+    def _find_cost(self, number: int) -> float | None:
+        """Returns what an event's start costs, or None if it uses no rate."""
+        if self._checks_existence and self._events.has_expired(number, self.now):
+            return None
+        if self.rules.cost_rate is None:
+            return 1.0
+        return self.rules.cost_rate.cost_in(self._events.headers(number))
 
     def _get_interval(self, name: str) -> float:
         return self.limits.get(name).interval
@@ -447,6 +459,8 @@ class Lines:
                 line = self._tree.line(name)
                 if line.last_start == number:
                     line.next_start -= line.interval or self._get_interval(name)
+                    line.next_cost -= line.cost_wait
+                    line.last_cost = line.cost_wait = 0.0
                     line.last_start = 0
 
     def put_back(self, holder: int, number: int, returns: int | None = None, delay: float = 0.0) -> None:
@@ -555,13 +569,6 @@ class Lines:
         if path == (DUPLICATES,):
             return []
         return [self._tree.line(name) for name in (QUEUE, *path)]
-
-
-def advance_start(due_at: float, now: float, interval: float) -> float:
-    """Returns when a rate allows the next start, if the one that was due at ``due_at`` is made ``now``."""
-    if interval <= START_TOLERANCE:
-        interval *= BURST_MARGIN
-    return max(due_at, now - START_TOLERANCE) + interval
 
 
 def _next_priority(line: Line) -> int:

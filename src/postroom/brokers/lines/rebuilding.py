@@ -37,6 +37,8 @@ class EarlierLines:
             interval = old_line.interval or self._old_limits.rules.limits[name[:1]].interval
             if interval and old_line.next_start > new_tree.now:
                 new_tree.rescale(name, last_start_at=old_line.next_start - interval)
+            new_tree.rescale_cost(name, old_line)
+            if old_line.paced_until > new_tree.now:
                 new_tree.line(name).last_start = old_line.last_start
 
     def had_rate(self, name: str) -> bool:

@@ -94,10 +94,21 @@ class Line(Struct, array_like=True, gc=False):
     """The interval that ``next_start`` includes. It is 0 in rows that release 0.6 has stored."""
     paused_count: int = 0
     """How many of the line's events are counted in ``Head.paused``."""
+    next_cost: float = 0.0
+    """The time at which the cost rate allows the next start."""
+    last_cost: float = 0.0
+    """The cost of the event that has last advanced ``next_cost``."""
+    cost_wait: float = 0.0
+    """The seconds that ``next_cost`` includes for that event."""
+
+    @property
+    def paced_until(self) -> float:
+        """The time at which both rates allow the next start."""
+        return max(self.next_start, self.next_cost)
 
     @property
     def closed_until(self) -> float:
-        return max(self.next_start, self.deferred_until, self.held_until)
+        return max(self.next_start, self.next_cost, self.deferred_until, self.held_until)
 
 
 class KeyState(Struct, array_like=True, gc=False):

@@ -109,6 +109,21 @@ class LineTree:
         line.interval = self.limits.get(name).interval
         line.next_start = last_start_at + line.interval
 
+    def count_cost(self, name: str, cost: float, started_at: float) -> None:
+        """Makes a line wait for the cost of an event, at the cost rate that is now in force."""
+        line = self.line(name)
+        limits = self.limits.get(name)
+        line.last_cost = cost
+        line.cost_wait = 0.0
+        if limits.cost_rate is not None:
+            line.cost_wait = limits.cost_rate.wait_after(cost, beside_rate=limits.interval > 0)
+        line.next_cost = started_at + line.cost_wait
+
+    def rescale_cost(self, name: str, earlier: Line) -> None:
+        """Converts the wait of ``earlier`` for its cost rate, if that is still pending, to the one now in force."""
+        if earlier.next_cost > self.now:
+            self.count_cost(name, earlier.last_cost, started_at=earlier.next_cost - earlier.cost_wait)
+
     def await_retry(self, name: str, number: int, until: float) -> None:
         """Closes a line until the retry of the event ``number`` is due."""
         self.line(name).retrying = number
@@ -222,7 +237,7 @@ def _summarize(line: Line) -> KeyState:
     return KeyState(
         count=line.count,
         running=sum(line.running.values()),
-        next_start=line.next_start,
+        next_start=line.paced_until,
         deferral=line.deferral,
         deferred_until=line.deferred_until,
         held_until=line.held_until,

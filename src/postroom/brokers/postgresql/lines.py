@@ -22,7 +22,7 @@ from postroom.brokers.lines.store import LineStore, RoundConflict, RoundStart
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import SessionLost
 from postroom.brokers.tables.columns import decoded
-from postroom.brokers.tables.controls import controls_in, stored_key
+from postroom.brokers.tables.controls import controls_in, key_columns
 
 from . import arrays, claims
 from . import line_statements as sql
@@ -149,7 +149,7 @@ class PostgreSQLLines(LineStore):
         return {number: decoded(headers) for number, headers in self._by_number(sql.EXISTING, numbers).items()}
 
     def controls(self, keys: Collection[str]) -> list[Control]:
-        wanted = arrays.texts([stored_key(key) for key in keys])
+        wanted = arrays.texts(key_columns(keys))
         return controls_in(self._connection.execute(CONTROL_STATEMENTS.of_keys, (self._queue, wanted)))
 
     def changed_controls(self, after: int, limit: int) -> list[Control]:

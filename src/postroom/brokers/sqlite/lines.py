@@ -22,7 +22,7 @@ from postroom.brokers.lines.store import LineStore, RoundStart
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import SessionLost
 from postroom.brokers.tables.columns import valid
-from postroom.brokers.tables.controls import BY_VERSION, controls_in, stored_key
+from postroom.brokers.tables.controls import BY_VERSION, controls_in, key_columns
 
 from . import liveness, wake
 from .claims import HEADERS, OTHERS, URGENT, claim_numbers, decode_rows, exact
@@ -139,7 +139,7 @@ class SQLiteLines(LineStore):
         return {seq: valid(headers) for seq, headers in decode_rows(self._value(_EXISTING, str(list(numbers))))}
 
     def controls(self, keys: Collection[str]) -> list[Control]:
-        wanted = _json([stored_key(key) for key in keys])
+        wanted = _json(key_columns(keys))
         return controls_in(self._connection.execute(CONTROL_STATEMENTS.of_keys, (self._queue, wanted)))
 
     def changed_controls(self, after: int, limit: int) -> list[Control]:

@@ -8,7 +8,7 @@ one from the outbox does not undo it. A version is the time of the commit in mic
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
-from postroom.base.policy.controls import Control, Setting
+from postroom.base.policy.controls import Control, Setting, from_stored, stored_keys, stored_name
 from postroom.brokers.interface.controls import ControlStore
 
 RESTORED_RETENTION: Final = 30 * 86400 * 10**6
@@ -68,11 +68,13 @@ class TableControls(ControlStore):
         self._rows = rows
 
     def of_keys(self, queue: str, keys: Collection[str]) -> list[Control]:
-        return controls_in(self._rows(self.statements.of_keys, queue, [stored_key(key) for key in set(keys)]))
+        return controls_in(self._rows(self.statements.of_keys, queue, key_columns(keys)))
 
     def of_queue(self, queue: str, most: int, after: tuple[str, str] = ("", "")) -> list[Control]:
         key, setting = after
-        return controls_in(self._rows(self.statements.of_queue, queue, stored_key(key), str(setting), most))
+        if setting:
+            key, setting = stored_name(key, setting)
+        return controls_in(self._rows(self.statements.of_queue, queue, _key_column(key), str(setting), most))
 
     def pauses(self, queue: str, most: int) -> list[Control]:
         return controls_in(self._rows(self.statements.pauses, queue, most))
@@ -84,17 +86,23 @@ class TableControls(ControlStore):
         return [name for (name,) in self._rows(self.statements.queues)]
 
 
-def stored_key(key: str) -> str:
+def key_columns(keys: Iterable[str]) -> list[str]:
+    """Returns the values of the column ``key`` in the rows of these keys."""
+    return [_key_column(key) for key in stored_keys(keys)]
+
+
+def _key_column(key: str) -> str:
     return key.encode().hex()
 
 
 def columns_of(control: Control) -> tuple[str, str, str, float | None, str, float]:
     """Returns the ``COLUMNS`` without the version."""
-    key = stored_key(control.key)
-    return control.queue, key, control.setting.value, control.value, control.fields, control.changed_at
+    key, setting = stored_name(control.key, control.setting)
+    return control.queue, _key_column(key), setting.value, control.value, control.fields, control.changed_at
 
 
 def controls_in(rows: Iterable[Sequence[Any]]) -> list[Control]:
     return [
-        Control(queue, bytes.fromhex(key).decode(), Setting(setting), *rest) for queue, key, setting, *rest in rows
+        from_stored(Control(queue, bytes.fromhex(key).decode(), Setting(setting), *rest))
+        for queue, key, setting, *rest in rows
     ]

@@ -10,8 +10,9 @@ from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import Headers, Message
 from postroom.core.queues.assign import Assignment
 from postroom.core.runtime.extensions import entered
+from postroom.errors import WrongPayload
 
-from .failure import Undecodable
+from .failure import Uncosted, Undecodable
 
 
 def decode(
@@ -30,6 +31,21 @@ def decode(
         with entered(around_context):
             return assignment.decode(event)
     except BadBody as error:
+        raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
+
+
+def check_cost(assignment: Assignment, headers: Headers, payload: Any) -> None:
+    """Raises Uncosted if the event lacks the cost that its queue counts, or Undecodable if it cannot have one.
+    Exceptions of a cost function pass through."""
+    job = assignment.for_event(headers)
+    cost = job.route.cost
+    if cost is None or cost.rate.cost_in(headers) is not None:
+        return
+    if job.calls is not None and isinstance(payload, dict):
+        payload = {**job.calls.defaults, **payload}
+    try:
+        raise Uncosted(cost.of(payload))
+    except WrongPayload as error:
         raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 
 

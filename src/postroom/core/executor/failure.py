@@ -42,6 +42,14 @@ class Expired(Exception):
     """The event's deadline passed before it started. For a request, its caller has stopped waiting."""
 
 
+class Uncosted(Exception):
+    """The event came without its ``cost``, so no rate has counted it, and it must not run yet."""
+
+    def __init__(self, cost: float) -> None:
+        super().__init__("it has to wait for its cost_rate")
+        self.cost = cost
+
+
 class Recalled(Exception):
     """The consumer has asked for the event back just before it started."""
 

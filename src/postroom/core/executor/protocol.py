@@ -19,7 +19,7 @@ from postroom.base.policy.overlap import allows_overlap
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.retry import Backoff
 from postroom.base.policy.startup import PoolFlags, Startup
-from postroom.base.policy.verdict import FailedAttempt
+from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.settings import HistoryOptions
 from postroom.base.system.windows import IS_WINDOWS
@@ -47,7 +47,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 38
+PROTOCOL = 39
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -340,7 +340,8 @@ class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     the error because the handler was not on the main thread. ``memory`` is as in ``Done``. With ``hold``, the event's
     key or queue waits for ``after`` seconds too. ``is_lock_conflict`` means that SQLite gave up waiting for a
     lock. ``is_excusable`` means that a timeout has caused it, so a blocked event loop may excuse it.
-    ``is_paused`` means that a pause has postponed it, which is neither a failure nor a success."""
+    ``is_paused`` means that a pause has postponed it, which is neither a failure nor a success. ``cost`` has been
+    computed for an event that was ``UNCOSTED``."""
 
     queue: str
     places: list[int]
@@ -350,6 +351,11 @@ class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     is_lock_conflict: bool = False
     is_excusable: bool = False
     is_paused: bool = False
+    cost: float = 0.0
+
+    @property
+    def has_done_no_work(self) -> bool:
+        return self.kind is FailureKind.UNCOSTED or (self.is_paused and not self.checkpointed)
 
 
 class Stop(Struct, tag=9, array_like=True):

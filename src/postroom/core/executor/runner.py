@@ -22,6 +22,7 @@ from postroom.base.system.interruption import raise_if_missed
 from postroom.base.system.threads import off_the_loop
 from postroom.base.text.printable import safe_record
 from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.event import event_of
 from postroom.base.wire.reply import encode_result
 from postroom.core.queues.assign import Assignment
@@ -38,8 +39,8 @@ from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import broker, current, settings
 from postroom.errors import PostroomError, StepFailed, Unsupported
 
-from .decoding import decode
-from .failure import Expired, failure
+from .decoding import check_cost, decode
+from .failure import Expired, Uncosted, failure
 from .protocol import Failed, Item
 from .slot import Slot
 
@@ -87,6 +88,7 @@ class QueueRunner:
         """Set when the process waits for the running events so that it can exit."""
         self.is_stopping = self.stopping.is_set
         self.assignment = assignment
+        self._counts_costs = assignment.queue.specification["cost_rate"] is not None
         self.detail_rules = detail_rules_of(assignment)
         self._instance: Any = None
         consume: Callable[[Any], Any] = assignment.target
@@ -186,6 +188,12 @@ class QueueRunner:
     def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
         """Returns the outcome of an event that has raised ``error``, with the retry options of its rule or
         attempt. Passes it to the extensions first."""
+        if isinstance(error, Uncosted):
+            info = ErrorInfo("", str(error))
+            places = [item.place]
+            return Failed(
+                FailureKind.UNCOSTED, info, "", 0.0, seconds, queue=self.name, places=places, cost=error.cost
+            )
         attempt = running.get()
         if attempt is not None and attempt.messages[0] is not item:
             attempt = None  # The running attempt is that of another event.
@@ -252,7 +260,7 @@ class QueueRunner:
 
     def open(self, item: Item) -> Any:
         """Checks that the event may run, and returns its decoded payload. Raises Expired, Unsupported, Undecodable,
-        and whatever an extension's ``admit`` or the application's own decoding raises."""
+        Uncosted, and whatever an extension's ``admit`` or the application's own decoding raises."""
         headers = item.headers
         admitting = self._admitting
         if not h.are_usual(headers):
@@ -261,7 +269,10 @@ class QueueRunner:
                 admitting = self._select(Extension.admit, headers)
         for extension in admitting:
             extension.admit(self.name, item)
-        return decode(self.assignment, item, self.around_context)
+        payload = decode(self.assignment, item, self.around_context)
+        if self._counts_costs:
+            check_cost(self.assignment, headers, payload)
+        return payload
 
     async def open_async(self, item: Item) -> Any:
         """Does what ``open`` does, without blocking the event loop, for an event for which it ``may_block``."""
@@ -273,7 +284,10 @@ class QueueRunner:
         self._check(item)
         for extension in self._select(Extension.admit, item.headers):
             await extension.admit_async(self.name, item)
-        return decode(self.assignment, item, self.around_context)
+        payload = decode(self.assignment, item, self.around_context)
+        if self._counts_costs:
+            check_cost(self.assignment, item.headers, payload)
+        return payload
 
     def _select(self, hook: Callable[..., Any], headers: Container[str | None] = ()) -> list[Extension]:
         return self._extensions.select(hook, self._wanted, headers)

@@ -4,9 +4,7 @@ import time
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-import msgspec
-
-from postroom.base.policy.controls import Setting
+from postroom.base.policy.controls import Setting, encode_controls
 from postroom.base.text.shell import shell_command
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.base.wire.message import Message, new_id
@@ -84,4 +82,4 @@ def _message(route: Route[Any], options: Mapping[str, object]) -> Message:
         )
     key = key_text(route, options["key"]) if "key" in options else None
     values = {setting: options[setting] for setting in Setting if setting in options}
-    return Message(new_id(), msgspec.json.encode(controls_for(route, key, values)), {}, time.time())
+    return Message(new_id(), encode_controls(controls_for(route, key, values)), {}, time.time())

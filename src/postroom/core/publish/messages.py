@@ -258,10 +258,10 @@ def _with_parent(route: Route[Any], event_id: str | None, headers: Headers) -> H
 
 
 def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
-    """Adds the event's keys to the headers, and returns them."""
+    """Adds the event's keys and its cost to the headers, and returns them."""
     queue = route.queue
     # The keys are read from the decoded body, so that they match the payload that the handler will see.
-    payload = route.codec.decode(body) if route.keys else None
+    payload = route.codec.decode(body) if route.keys or route.cost is not None else None
     has_secrets = route.codec.has_secrets or body.find(encryption.MARKER) >= 0
     if queue.order is not None:
         headers[h.KEY] = queue.order.key(payload, has_secrets=has_secrets)
@@ -273,6 +273,8 @@ def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
             headers[h.LIMIT_KEY] = queue.counted_by.key(payload, has_secrets=has_secrets)
             if queue.counted_by is not route.unique_by or queue.counts_unique_key:
                 headers[h.LIMIT_BY] = queue.counted_by.name
+    if route.cost is not None:
+        headers[h.COST] = route.cost.of(payload)
     if queue.fair_by is not None:
         headers[h.FAIR_KEY] = queue.fair_by.key(payload, has_secrets=has_secrets)
         headers[h.FAIR_BY] = queue.fair_by.name

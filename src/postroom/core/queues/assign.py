@@ -308,6 +308,11 @@ def make_assignment(
         )
     if kind.is_batch:
         _check_queue_allows_batches(queue)
+    if queue.specification["cost_rate"] is not None and route.cost is None:
+        raise DeclarationError(
+            f"queue {queue.name!r} has a cost_rate, so say what a call of {route.label!r} costs: name a parameter, "
+            'as in cost="tokens", or give a function, as in cost=lambda arguments: 0'
+        )
     schedule = None
     if specification["every"] is not None:
         schedule = _schedule(queue, specification["every"], specification["missed"])

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from postroom.base.policy.controls import RATE_EXAMPLES, parse_rate
+from postroom.base.policy.rates import RATE_EXAMPLES, parse_rate
 from postroom.base.policy.retry import Backoff
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.durations import DURATION_FORMS, in_seconds
@@ -128,6 +128,13 @@ def key(label: str, value: Any) -> Any:
     if isinstance(value, tuple | list) and value and all(isinstance(name, str) for name in value):
         return value
     raise _invalid(label, value, "a field's name, a tuple of names, or a function of the payload")
+
+
+def cost(label: str, value: Any) -> Any:
+    """Checks the form of a cost. ``PayloadCost`` compares it with the type of the payload."""
+    if isinstance(value, str) or callable(value):
+        return value
+    raise _invalid(label, value, "a field's name, or a function of the payload that returns a number")
 
 
 def keep(label: str, value: Any) -> Any:

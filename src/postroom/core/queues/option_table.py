@@ -113,6 +113,10 @@ _NO_COMMON_KEY: Final = {
     Api.TASK_BACKEND: "a key names parameters, and a backend's tasks have different ones; "
     "use @job, or give it to @task"
 }
+_NO_COST: Final = {
+    Api.FLOW: "a flow starts again each time that it resumes; give it to a job that the flow calls as a step",
+    Api.TASK_BACKEND: "a cost depends on parameters, and a backend's tasks have different ones; give it to @task",
+}
 _NO_SCHEDULE: Final = {Api.TASK_BACKEND: "Django's tasks have no schedules; enqueue the task from a scheduled job"}
 _NO_BATCHES: Final = dict.fromkeys(
     (Api.JOB, Api.FLOW, Api.TASK_BACKEND), "only a BatchWorker under @assign_queue runs batches"
@@ -174,6 +178,8 @@ _TABLE: Final = (
     # Limits and order
     Option("limit", None, parse.count, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("rate", None, parse.rate, Scope.QUEUE, Merge.QUEUE_ONLY),
+    Option("cost", None, parse.cost, Scope.QUEUE, Merge.INHERIT, refusals=_NO_COST, also_for=(Api.TASK,)),
+    Option("cost_rate", None, parse.rate, Scope.QUEUE, Merge.QUEUE_ONLY, refusals=_NO_COST, also_for=(Api.TASK,)),
     Option("limit_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY, refusals=_NO_COMMON_KEY, also_for=(Api.TASK,)),
     Option("total_limit", None, parse.count, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("total_rate", None, parse.rate, Scope.QUEUE, Merge.QUEUE_ONLY),

@@ -24,8 +24,8 @@ from typing import (
     overload,
 )
 
-from postroom.base.policy.controls import parse_rate
 from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttle, Uniqueness
+from postroom.base.policy.rates import MAX_COST, CostRate, parse_rate
 from postroom.base.policy.retry_plan import UNLIMITED_ATTEMPTS, RetryPlan
 from postroom.base.system.annotations import signature
 from postroom.base.system.durations import Duration
@@ -39,6 +39,7 @@ from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 from .declared_payload import DeclaredPayload
 from .declaring import SourceLine, calling_line, declares, here, refuse_declaration
 from .option_table import DEFAULTS, Api, option_names
+from .payload_cost import CostOption, PayloadCost
 from .payload_key import KeyOption, PayloadKey, check_field
 from .specification import Specification
 
@@ -62,6 +63,8 @@ class QueueOptions[P](TypedDict, total=False):
     order_by: KeyOption[P] | None
     limit: int | None
     rate: str | None
+    cost: CostOption[P] | None
+    cost_rate: str | None
     limit_by: KeyOption[P] | None
     total_limit: int | None
     total_rate: str | None
@@ -81,6 +84,7 @@ class LimitOptions(TypedDict, total=False):
     key: object
     limit: int | None
     rate: str | None
+    cost_rate: str | None
     paused: bool | None
     total_limit: int | None
     total_rate: str | None
@@ -120,6 +124,7 @@ class Route[P]:
         self.has_schedule = False
         self.unique_by: PayloadKey | None = None
         self.uniqueness: Uniqueness | None = None
+        self.cost: PayloadCost | None = None
         self.expires: float = specification["expires"] or 0.0
         """The seconds after its due time at which an event expires by default, or 0 for never."""
 
@@ -132,6 +137,7 @@ class Route[P]:
         route._check_version()
         route.set_payload(payload)
         route._set_uniqueness()
+        route._set_cost()
         return route
 
     def set_payload(self, payload: DeclaredPayload) -> None:
@@ -141,6 +147,8 @@ class Route[P]:
             del self.codec
         for key in self.keys:
             payload.check(key.check)
+        if self.cost is not None:
+            payload.check(self.cost.check)
 
     @cached_property
     def codec(self) -> Codec[P]:
@@ -197,6 +205,8 @@ class Route[P]:
             limit: How many of the key's jobs may run at the same time. It needs no key if the declared ``limit``
                 counts the whole queue.
             rate: How many of the key's jobs may start, as in ``"100/m"``. It needs a key as ``limit`` does.
+            cost_rate: What the key's jobs may cost, as in ``"60000/m"``, if the queue declares a ``cost_rate``. It
+                needs a key as ``limit`` does. The declared rate still decides which calls are too large.
             paused: True starts no more of the key's jobs, and no more steps of its flows. The call then waits
                 2 seconds, until the workers follow it. In a transaction it cannot wait, and that time begins at the
                 commit. False resumes the jobs, and also ends a hold.
@@ -266,6 +276,20 @@ class Route[P]:
                 f"queue {self.name!r} is at version {self.version}: give upgrade=, which turns older jobs into it"
             )
 
+    def _set_cost(self) -> None:
+        """Validates and sets ``cost``. Raises DeclarationError."""
+        cost = self.specification["cost"]
+        if cost is None:
+            return
+        cost_rate = _make_cost_rate(self.queue.specification["cost_rate"])
+        if cost_rate is None:
+            place = "its Queue" if self.job else "it"
+            raise DeclarationError(
+                f'queue {self.label!r}: cost is what cost_rate counts; give {place} one, such as cost_rate="60000/m"'
+            )
+        self.cost = PayloadCost(self.label, cost, cost_rate)
+        self.declared_payload.check(self.cost.check)
+
     def _set_uniqueness(self) -> None:
         """Validates and sets ``unique_by`` and the options that go with it. Raises DeclarationError."""
         name = self.label
@@ -307,10 +331,10 @@ class Queue[P](Route[P]):
     """A queue for payloads of one type. Creating it registers it, and opens no connection.
 
     These options work like those of ``job``: ``max_attempts``, ``backoff``, ``retry_for``, ``max_crashes``,
-    ``expires``, ``limit``, ``rate``, ``limit_by``, ``total_limit``, ``total_rate``, ``fair_by``, ``priorities``,
-    ``order_by``, ``unique_by``, ``keep``, ``debounce``, ``debounce_max``, ``version``, ``upgrade`` and
-    ``keep_details``. Give a key as the name of a field of the payload, a tuple of such names, or a function of the
-    payload.
+    ``expires``, ``limit``, ``rate``, ``cost``, ``cost_rate``, ``limit_by``, ``total_limit``, ``total_rate``,
+    ``fair_by``, ``priorities``, ``order_by``, ``unique_by``, ``keep``, ``debounce``, ``debounce_max``, ``version``,
+    ``upgrade`` and ``keep_details``. Give a key as the name of a field of the payload, a tuple of such names, or a
+    function of the payload.
 
     A queue has the methods ``set_limits`` and ``aset_limits``: see ``Job.set_limits``.
 
@@ -392,7 +416,8 @@ class Queue[P](Route[P]):
         if options["order_by"] is not None:
             self.order = PayloadKey(self.name, "order_by", options["order_by"], payload)
         self._set_uniqueness()
-        limits = _make_limits(options["limit"], options["rate"])
+        self._set_cost()
+        limits = _make_limits(options["limit"], options["rate"], options["cost_rate"])
         self._set_keys(limits)
         total = _make_limits(options["total_limit"], options["total_rate"])
         if options["limit_by"] is None or self.counted_by is None:
@@ -498,17 +523,20 @@ class Queue[P](Route[P]):
                     f"queue {self.name!r}: {option} and total_{option} both count the whole queue; leave out one of "
                     f"them, or give limit_by, so that {option} counts each key"
                 )
-        return StartLimits(limits.at_once or total.at_once, limits.interval or total.interval)
+        at_once = limits.at_once or total.at_once
+        return StartLimits(at_once, limits.interval or total.interval, cost_rate=limits.cost_rate)
 
     def _set_declared_limits(self, per_key: StartLimits, total: StartLimits) -> None:
         """Gives the limits to their levels."""
         if self.counted_by is not None:
             is_unique = self.counted_by is self.unique_by
             at_once = 1 if is_unique else per_key.at_once
-            self.throttle = Throttle(at_once, per_key.interval, by_key=True, unique=is_unique)
+            self.throttle = Throttle(
+                at_once, per_key.interval, by_key=True, unique=is_unique, cost_rate=per_key.cost_rate
+            )
             self.total = None if total == UNLIMITED else total
         elif total != UNLIMITED:
-            self.throttle = Throttle(total.at_once, total.interval)
+            self.throttle = Throttle(total.at_once, total.interval, cost_rate=total.cost_rate)
 
     def _check_priorities(self) -> None:
         if self.priorities and self.order is not None:
@@ -560,6 +588,14 @@ def _version_of(event: Message) -> int:
     return max(1, h.number(event.headers, h.VERSION, 1))
 
 
-def _make_limits(limit: int | None, rate: str | None) -> StartLimits:
-    interval = None if rate is None else parse_rate(rate)
-    return StartLimits(limit or 0, interval or 0.0)
+def _make_limits(limit: int | None, rate: str | None, cost_rate: str | None = None) -> StartLimits:
+    parsed_rate = parse_rate(rate)
+    interval = 0.0 if parsed_rate is None else parsed_rate.interval
+    return StartLimits(limit or 0, interval, cost_rate=_make_cost_rate(cost_rate))
+
+
+def _make_cost_rate(cost_rate: str | None) -> CostRate | None:
+    rate = parse_rate(cost_rate)
+    if rate is None:
+        return None
+    return CostRate(rate.interval, max_cost=float(min(rate.amount, MAX_COST)), period=rate.period)

@@ -125,6 +125,7 @@ def readdressed(source: str, message: Message, successor: Assignment) -> Message
     name = h.name_of(message.headers)
     former = Address(source, name) if Address(source, name) in current().registry.successors else Address(source)
     headers = dict(message.headers) if route.has_keys else _without_keys(message.headers)
+    headers.pop(h.COST, None)  # The other queue may count something else.
     if route.job:
         headers[h.NAME] = route.job
     elif former.job:

@@ -51,6 +51,8 @@ def build_limits_context(request: HttpRequest, broker: Broker, queue: str) -> di
     return {
         "total": total_cells,
         "per_key": per_key_cells,
+        "counts_costs": queue_limits.counts_costs,
+        "has_total_cost_rate": bool(queue_limits.declared_total and queue_limits.declared_total.cost_rate),
         "key_name": queue_limits.key_fields or "key",
         "key_rows": key_rows,
         "has_closed_keys": any(key.paused_at or key.held_for for key in queue_limits.keys),
@@ -118,4 +120,5 @@ def _format_cells(declared_values: LimitValues | None, changed_values: LimitValu
     return {
         "limit": describe_limit(declared_values.limit, changed_values.limit),
         "rate": describe_limit(declared_values.rate, changed_values.rate),
+        "cost_rate": describe_limit(declared_values.cost_rate, changed_values.cost_rate),
     }

@@ -151,7 +151,8 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
             higher priorities, but starves no job. The ``priority`` of ``with_options`` applies only within a queue.
         queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
             the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
-            limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
+            limit, retries, version, ``cost``, ``unique_by``, ``once`` and ``keep_results``. They cannot have
+            ``every``.
         formerly: The job's previous name, or a list of them. Workers forward the calls that wait under such a name,
             and ``status``, ``result`` and ``cancel`` find them. For a job that has left a shared queue, write
             ``"queue/name"``. It cannot be combined with ``order_by``.
@@ -165,8 +166,14 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
 
     Other Parameters: Limits and order
         limit: How many jobs may run at the same time, on all workers together.
-        rate: How many jobs may start on all workers together, evenly spread, as in ``"100/m"`` (s, m, h, d).
-        limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
+        rate: How many jobs may start on all workers together, evenly spread, as in ``"100/m"`` (s, m, h, d) or
+            ``"100/10s"``.
+        cost: What a call costs, such as the tokens of a language model: the name of a parameter, or a function that
+            gets a dict of the arguments and returns a number of at least 0. It needs ``cost_rate``.
+        cost_rate: What the jobs that start may cost on all workers together, as in ``"60000/m"``. It holds beside
+            ``rate``. ``enqueue`` raises ``WrongPayload`` for a call that costs more than the whole amount.
+        limit_by: A key, such as the customer, to which ``limit``, ``rate`` and ``cost_rate`` apply separately. The
+            keys take turns.
         total_limit: Like ``limit``, but always for the whole queue, even with ``limit_by``.
         total_rate: Like ``rate``, but always for the whole queue.
         fair_by: A key, such as the customer. Customers take turns, and a customer who is alone gets every worker. If

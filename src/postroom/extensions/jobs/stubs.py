@@ -19,8 +19,10 @@ STUB_OPTIONS: Final = (
     "limit_by",
     "limit",
     "rate",
+    "cost",
+    "cost_rate",
 )
-"""The options that an enqueue reads. ``limit`` and ``rate`` decide which kind of key ``limit_by`` is."""
+"""The options that an enqueue reads. ``limit`` and the rates decide which kind of key ``limit_by`` is."""
 
 
 def stub_specification(subject: str, specification: Specification) -> Specification:

@@ -1,4 +1,4 @@
-"""Reads the key of ``order_by``, ``limit_by`` or ``fair_by`` from the arguments of a task's call."""
+"""Reads a key, such as that of ``order_by``, or the ``cost`` from the arguments of a task's call."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from postroom.errors import DeclarationError, WrongPayload
 
 from .calls import TaskCall
 
-KEY_OPTIONS: Final = ("order_by", "limit_by", "fair_by")
+KEY_OPTIONS: Final = ("order_by", "limit_by", "fair_by", "cost")
 
 Key = str | Sequence[str] | Callable[[dict[str, Any]], object]
 """The name of a parameter, several such names, or a function of the arguments by name."""

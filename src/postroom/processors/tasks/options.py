@@ -62,6 +62,8 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
     group: str | None = None
     limit: int | None = None
     rate: str | None = None
+    cost: Key | None = field(default=None, hash=False)
+    cost_rate: str | None = None
     limit_by: Key | None = field(default=None, hash=False)
     total_limit: int | None = None
     total_rate: str | None = None

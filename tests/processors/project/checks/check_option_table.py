@@ -23,7 +23,7 @@ from postroom.extensions import flow as flow_module
 from postroom.processors.tasks import backend as backend_module
 from postroom.processors.tasks import queues, workers
 from postroom.processors.tasks.options import PER_CALL_OPTIONS, PostroomTask, TaskRetryRules, running_task
-from testbed.option_examples import EXAMPLES, PREREQUISITES
+from testbed.option_examples import EXAMPLES, INSEPARABLE, PREREQUISITES
 
 
 @contextmanager
@@ -165,6 +165,8 @@ def test_an_option_takes_effect_or_the_api_says_why_not(api, name, caplog):
     if reason is None:
         others = [other for other in PREREQUISITES.get(name, ()) if other in option_names(api)]
         effect = declare(name, *others)
+        if name in INSEPARABLE:
+            others = []
         assert effect != declare(*others)
         assert declare(*others) == declare(*others)
         if name in effect:

@@ -5,7 +5,7 @@ from django.tasks.exceptions import InvalidTask
 from shop import elsewhere, tasks
 
 from postroom import cancel_event
-from postroom.base.wire.headers import KEY
+from postroom.base.wire.headers import COST, KEY
 from postroom.core.queues import registry
 from postroom.core.queues.groups import declared_groups
 from postroom.core.runtime.runtime import broker, current
@@ -92,6 +92,17 @@ def test_a_key_is_the_same_however_the_argument_is_passed(postroom, task):
     postroom.published(task)  # This simulates the commit.
     events = [broker().find(f"task.{task.module_path}", result.id) for result in results]
     assert [event.message.headers[KEY] for event in events] == ["7", "7", "7", "8"]
+
+
+def test_a_task_has_a_cost(postroom):
+    result = tasks.translate.enqueue(40)
+    with pytest.raises(WrongPayload, match="can never fit"):
+        tasks.translate.enqueue(tokens=101)
+    postroom.published(tasks.translate)  # This simulates the commit.
+    assert broker().find(f"task.{tasks.translate.module_path}", result.id).message.headers[COST] == 40
+    postroom.drain()
+    result.refresh()
+    assert result.return_value == 40
 
 
 def test_a_key_must_name_a_parameter():

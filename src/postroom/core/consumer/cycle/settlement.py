@@ -214,12 +214,22 @@ class Settlement:
             reason = f"it was cancelled after {format_run_time(failure.seconds)}"
             self.settle_cancellation(event, event.cancelled, reason, failure)
             return
+        if failure.kind is FailureKind.UNCOSTED:
+            self._put_back_with_cost(event, failure.cost)
+            return
         decide = policy.after_pause if failure.is_paused else policy.after_failure
         verdict = decide(event.delivery.message, failure, self.retry_options(event), self.moment())
         self._outcomes.record_failure(event.delivery, failure, verdict)
         if isinstance(verdict, BuryVerdict) and self._must_record_ending(event, failure):
             verdict = policy.mark_unrecorded(verdict, UnrecordedEnding.FAILED)
         self._carry_out(event, verdict, policy.reply_to_failure(failure.kind, failure.info, verdict))
+
+    def _put_back_with_cost(self, event: InFlightEvent, cost: float) -> None:
+        """Returns an event that has not run to its place in the broker, where its cost rate can now count it."""
+        headers = event.delivery.message.headers
+        headers = h.rescheduled(headers, cost=cost, put_off=h.number(headers, h.PUT_OFF) + 1)
+        event.keeps_place = True
+        self._carry_out(event, RescheduleVerdict(headers, 0.0))
 
     def settle_crash(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
         """Retries or buries an event that killed its executor, or settles it as cancelled if it was."""

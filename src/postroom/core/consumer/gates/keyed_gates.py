@@ -8,17 +8,17 @@ from typing import Final
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.key_rules import TENANT, Throttle
+from postroom.base.policy.rates import START_TOLERANCE
 from postroom.base.policy.report import HeldLines, KeyBacklog, KeyShare, LimitReport, most_frequent_key
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
-from postroom.brokers.lines.lines import START_TOLERANCE
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .gate import FindExecutorEvents, Gate, GatedQueue
 from .key_order import KeyOrder
-from .rate_limits import RateLimits
+from .rate_limits import RateLimits, report_of
 
 MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
 RATE_EXPIRY: Final = 10.0  # seconds after its next start was due, from which a run-time rate counts as removed
@@ -60,7 +60,7 @@ class KeyedGate(Gate):
         if throttle is None:
             self._limits = None
         elif self._limits is None:
-            self._limits = RateLimits(throttle)
+            self._limits = RateLimits(throttle, follows_broker=not self.owns_keys)
         else:
             self._limits.change(throttle)
         self.delays_starts = self._order is not None or throttle is not None
@@ -287,20 +287,19 @@ class BrokerLines(KeyedGate):
         rules = self._declaration.keys
         if backlog is None or backlog.total is None or rules is None:
             return declared_limits
-        candidates = [LimitReport(backlog.total.at_once, backlog.total.interval, put_off=0, most=None)]
+        mean_cost = 0.0 if self._limits is None else self._limits.mean_cost
+        candidates = [report_of(backlog.total, mean_cost)]
         is_by_key = declared_limits is not None and declared_limits.most is not None
         for key in backlog.open_keys:
             # The keys of order_by and unique_by run one event at a time, which is not reported as a limit.
-            if key.limits is not None and (is_by_key or rules.key_level == TENANT or key.limits.interval):
-                candidates.append(
-                    LimitReport(key.limits.at_once, key.limits.interval, put_off=0, most=key.waiting, key=key.key)
-                )
+            if key.limits is not None and (is_by_key or rules.key_level == TENANT or key.limits.has_rate):
+                candidates.append(report_of(key.limits, mean_cost, most=key.waiting, key=key.key))
         if declared_limits is not None and is_by_key and not backlog.open_keys:
             candidates.append(declared_limits)
         event_count = max(0, backlog.waiting - backlog.blocked)
         mean_seconds = self._queue.timing.mean or 0.0
         key_means = self._queue.timing.key_means
-        candidates = [limits for limits in candidates if limits.at_once or limits.interval]
+        candidates = [limits for limits in candidates if limits.at_once or limits.longest_interval]
         return max(
             candidates, key=lambda limits: limits.least_time(event_count, mean_seconds, key_means), default=None
         )

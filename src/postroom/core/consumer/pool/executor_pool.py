@@ -286,7 +286,7 @@ class ExecutorPool:
         executor.workload.memory = max(executor.workload.memory, outcome.memory)
         events = executor.workload.take(outcome.places)
         self._cycle.settle(queue, events, outcome)
-        if isinstance(outcome, Failed) and outcome.is_paused and not outcome.checkpointed:
+        if isinstance(outcome, Failed) and outcome.has_done_no_work:
             queue.timing.add_paused(outcome.seconds)
         else:
             queue.timing.add(outcome.seconds, events)

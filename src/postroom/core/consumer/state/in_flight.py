@@ -75,7 +75,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
     unique: UniqueKey | None = None  # its key in a queue with ``unique_by``
     progress: Progress | None = None
     is_start_recorded: bool = False  # the broker may have recorded its start
-    keeps_place: bool = False  # it is rescheduled only to remove that record
+    keeps_place: bool = False  # it is rescheduled only to remove that record, or to add its cost
     is_start_noted: bool = False  # a note at the broker casts suspicion on it if this consumer dies
     is_outcome_stale: bool = False  # its run began before the database was rewound, so the outcome does not count
     cut_off_after: float | None = None  # its run time when a shutdown interrupted it

@@ -47,7 +47,7 @@ class Timing:
                 self._key_tallies[key].add(now, seconds / len(events), 1)
 
     def add_paused(self, seconds: float) -> None:
-        """Counts an event that a pause has postponed. It affects the prefetch, but is no measure of the work."""
+        """Counts an event that was postponed unrun. It affects the prefetch, but is no measure of the work."""
         self.mean = prefetch.update_mean(self.mean, seconds, 1)
         self.tally.advance(time.monotonic())
 

@@ -242,7 +242,9 @@ def _describe_limits(limit: LimitReport) -> str:
     limits = []
     if limit.at_once:
         limits.append(f"run {pluralize(limit.at_once)} at a time")
-    if limit.interval:
+    if limit.max_cost_wait:
+        limits.append("start jobs only as fast as its rates allow")
+    elif limit.interval:
         limits.append(f"start one job every {describe_duration(limit.interval).removeprefix('1 ')}")
     return " and ".join(limits)
 

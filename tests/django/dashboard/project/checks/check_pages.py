@@ -269,6 +269,23 @@ def test_a_key_is_limited_paused_and_resumed(root, staff, postroom):
     root.post(path, {"limits": "resume", "listed_key": listed_key})
     assert sync_tenant.status(job_id).blocked_by is None
     assert "10 (declared: 2)" in get_html(root, path)
+    assert "Cost rate" not in get_html(root, path)
+
+
+@job(cost="tokens", cost_rate="60000/m", fair_by="tenant")
+def ask_model(tenant: str, tokens: int) -> None: ...
+
+
+def test_the_cost_rates_of_a_queue_and_of_a_key_are_changed(root, postroom):
+    path = "/queues/queue/ask_model/"
+    assert {"cost_rate", "total_cost_rate"} <= set(re.findall(r'<input id="(\w+)"', get_html(root, path)))
+    refused = root.post(path, {"limits": "change", "total_cost_rate": "lots"})
+    assert escape(": cost_rate is 'lots'; write") in refused.content.decode()
+    root.post(path, {"limits": "change", "total_cost_rate": "5000/10s", "total_rate": "1/7s"})
+    root.post(path, {"limits": "change", "key": "acme", "cost_rate": "900/m"})
+    page = get_html(root, path)
+    for text in ("30000/m (declared: 60000/m)", "1/7s (declared: unlimited)", "900/m (declared: unlimited)"):
+        assert text in page
 
 
 @pytest.mark.medium

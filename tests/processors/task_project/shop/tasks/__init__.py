@@ -42,3 +42,8 @@ def bill(context, amount, customer=7): ...
 
 @task(**if_supported(order_by=lambda arguments: arguments["customer"]))
 def refund(amount, customer=7): ...
+
+
+@task(**if_supported(cost="tokens", cost_rate="100/m"))
+def translate(tokens):
+    return tokens
