@@ -14,7 +14,7 @@ import sqlalchemy
 
 from postroom import BatchWorker, assign_queue, cancel_event, event_status
 from postroom.base.wire.message import Message
-from postroom.brokers.rabbitmq import delayed_events
+from postroom.brokers.rabbitmq import shared_reading
 from postroom.core.runtime.runtime import broker, override
 from postroom.errors import PostroomError, Unsupported
 from postroom.extend import relay_of_process
@@ -187,8 +187,8 @@ def test_requests_that_move_a_job_at_once_leave_one(anywhere, deployed, way):
 @pytest.mark.parametrize("anywhere", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_the_moves_in_an_outbox_share_one_reading_of_the_delayed_jobs(anywhere, deployed, monkeypatch):
     readings = []
-    keep_latest = delayed_events.keep_latest
-    monkeypatch.setattr(delayed_events, "keep_latest", lambda *given: readings.append(1) or keep_latest(*given))
+    look_up = shared_reading.look_up
+    monkeypatch.setattr(shared_reading, "look_up", lambda *given: readings.append(1) or look_up(*given))
     with deployed.Session.begin():
         for number in range(20):
             deployed.plain.with_options(job_id=str(number), delay=HOUR).enqueue("first")
@@ -197,7 +197,7 @@ def test_the_moves_in_an_outbox_share_one_reading_of_the_delayed_jobs(anywhere, 
             deployed.plain.with_options(job_id=str(number), delay=2 * HOUR + number, replace=True).enqueue("second")
     assert relay_of_process().settle("plain", TIMEOUT)
     assert [b"second" in event.body for _, event in anywhere.broker.peek_delayed("plain", 99)] == [True] * 20
-    assert len(readings) < 3
+    assert 0 < len(readings) < 3
 
 
 @pytest.mark.slow

@@ -1,19 +1,23 @@
-"""Calls about one job on RabbitMQ, while 5,000 jobs of another queue are delayed.
+"""Calls about one job on RabbitMQ, while thousands of jobs of another queue are delayed.
 
 RabbitMQ has no index of ids, so the least that a lookup can cost is to receive all delayed jobs once. These rows
 compare durations, because the server does most of the work.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
+from itertools import batched
+from typing import Any
 
 from benchmarks.speed.features.trial import Row, Timer, Trial, warmed
 from postroom.brokers.rabbitmq import delays
 
 DELAYED_JOBS = 5000
 BATCH_SIZE = 500
+CALLERS = 8
+JOBS_BESIDE_CALLERS = 1000
 RUNG = 16
 DELAY = 2**RUNG  # seconds, all of which a job waits in that one delay queue
 
@@ -23,6 +27,24 @@ def reschedule(trial: Trial) -> None:
     from benchmarks.apps.features.reminders import remind
 
     _compare_to_reading(trial, partial(remind.with_options(job_id="one", delay=600, replace=True).enqueue, 1))
+
+
+def reschedule_together(trial: Trial) -> None:
+    """Until eight processes have rescheduled a job each, to one process alone, beside 1,000 delayed jobs."""
+    _delay_jobs(trial, JOBS_BESIDE_CALLERS)
+    callers = [trial.here.talk_to("-m", "benchmarks.apps.features.rescheduler", str(n)) for n in range(CALLERS)]
+
+    def reschedule_in(processes: Sequence[Any]) -> None:
+        for process in processes:
+            print(file=process.stdin, flush=True)
+        if not all(process.stdout.readline() for process in processes):
+            raise RuntimeError("a process has failed to reschedule its job")
+
+    together = _wall_timer(partial(reschedule_in, callers))
+    alone = _wall_timer(partial(reschedule_in, callers[:1]))
+    trial.compare(warmed(together), alone, goal=3, most=9, seconds=10)
+    with closing(trial.here.broker()) as broker:
+        trial.result.at_most("old jobs", broker.delayed() - trial.size(JOBS_BESIDE_CALLERS) - CALLERS, 0)
 
 
 def status(trial: Trial) -> None:
@@ -63,12 +85,12 @@ def _compare_to_reading(trial: Trial, call: Callable[[], object]) -> None:
         trial.compare(warmed(_wall_timer(call)), _wall_timer(receive_all), goal=1.5, most=3, seconds=3)
 
 
-def _delay_jobs(trial: Trial) -> int:
+def _delay_jobs(trial: Trial, full_count: int = DELAYED_JOBS) -> int:
     from benchmarks.apps.features.reminders import end_trial
 
-    job_count = trial.size(DELAYED_JOBS)
-    for _ in range(job_count // BATCH_SIZE):
-        end_trial.with_options(delay=DELAY).enqueue_many([(number,) for number in range(BATCH_SIZE)])
+    job_count = trial.size(full_count)
+    for numbers in batched(range(job_count), BATCH_SIZE, strict=False):
+        end_trial.with_options(delay=DELAY).enqueue_many([(number,) for number in numbers])
     return job_count
 
 
@@ -83,6 +105,7 @@ def _wall_timer(action: Callable[[], object]) -> Timer:
 
 ROWS = {
     "reschedule": Row(reschedule, brokers=("rabbitmq",)),
+    "reschedule-together": Row(reschedule_together, brokers=("rabbitmq",), deadline=60),
     "status": Row(status, brokers=("rabbitmq",)),
     "result": Row(result, brokers=("rabbitmq",)),
 }

@@ -16,6 +16,6 @@
   ``old_data`` frees those that release 0.1 has left in the delay queues.
 - ``due_times`` keeps delayed events from running early.
 - ``ready_events``, ``dead_letters`` and ``delayed_events`` read waiting events with ``browse`` or ``rotation``.
-  ``readers`` makes them take turns.
+  ``readers`` makes them take turns, and ``shared_reading`` lets lookups of delayed events share one.
 - Only ``amqp`` knows the wire protocol. Its ``names`` adds the project's namespace to every name.
 """

@@ -58,10 +58,12 @@ from . import (
 from .amqp.connection import AMQPConnection, NotPermitted, Resource
 from .connecting import NodeCheck, connect
 from .control_thread import ControlThread
+from .delayed_events import IdLookup, LookupResult
 from .publisher import RabbitMQPublisher
 from .requests import RabbitMQRequests
 from .rotation import CarefulReader
 from .sender import Sender
+from .shared_reading import SharedReading
 
 if TYPE_CHECKING:
     from postroom.base.finding import Finding
@@ -122,6 +124,7 @@ class RabbitMQBroker(Broker):
         self._requests = RabbitMQRequests(lambda: self._connect("requests"))
         self._control = ControlThread(self._connect)
         self._reader = CarefulReader(self._control.connection, self._has_delivery_limit)
+        self._shared_reading = SharedReading(self._control.connection, self._reader)
         self._declared: set[str] = set()
         """The names whose declarations have been verified."""
         self._adopted: dict[str, str | None] = {}
@@ -154,7 +157,7 @@ class RabbitMQBroker(Broker):
         finally:
             _superseding.reset(token)
             for queue, messages in superseding.items():
-                self._request(delayed_events.keep_latest, self._reader, queue, messages)
+                self._keep_latest(queue, messages)
 
     def _delete_superseded(self, queue: str, messages: Sequence[Message]) -> None:
         """Deletes the other events with the ids of these. They are published first, so that a failure loses none."""
@@ -162,7 +165,7 @@ class RabbitMQBroker(Broker):
             for message in messages:
                 self._delete_on_arrival(queue, message.id, math.nextafter(message.published, 0))
             if (superseding := _superseding.get()) is None:
-                self._request(delayed_events.keep_latest, self._reader, queue, messages)
+                self._keep_latest(queue, messages)
             else:
                 superseding.setdefault(queue, []).extend(messages)
         except BrokerError as error:
@@ -170,6 +173,21 @@ class RabbitMQBroker(Broker):
             if isinstance(error, Unsupported):  # An outbox must not send the events again, because that cannot help.
                 raise PublishError(text) from error
             raise PublishUnknown(f"{text}; reschedule it again", [message.id for message in messages]) from error
+
+    def _keep_latest(self, queue: str, new: Sequence[Message]) -> None:
+        """Deletes the delayed events with the ids of ``new``, except the one of each id that was published last. Each
+        of several concurrent callers has published its events before, so the last one to read sees them all."""
+        latest = {event.id: event.published for event in sorted(new, key=lambda event: event.published)}
+        kept = self._delete_earlier(queue, latest).kept
+        if overtaken := {event_id: max(times) for event_id, times in kept.items() if min(times) < max(times)}:
+            self._delete_earlier(queue, overtaken)
+
+    def _delete_earlier(self, queue: str, times: Mapping[str, float]) -> LookupResult:
+        """Deletes the delayed events with these ids that were published before their id's time."""
+        return self._look_up(IdLookup(queue, {event_id: math.nextafter(end, 0) for event_id, end in times.items()}))
+
+    def _look_up(self, lookup: IdLookup) -> LookupResult:
+        return self._control.run(lambda: self._shared_reading.look_up(lookup))
 
     def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         self._requests.request(queue, message, timeout, reply)
@@ -285,10 +303,8 @@ class RabbitMQBroker(Broker):
 
     def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         """Returns an event if it is delayed or a dead letter, else None. Ready events are not searched."""
-        delayed = self._request(delayed_events.delayed, self._reader, [queue], lambda event: event.id == event_id)
-        if delayed[queue]:
-            seconds, event = delayed[queue][0]
-            return InspectedEvent(EventState.DELAYED, event, seconds)
+        if delayed := self._look_up(IdLookup(queue, {event_id: -math.inf}, returns_kept=True)).last_kept:
+            return InspectedEvent(EventState.DELAYED, delayed.message, delayed.seconds)
         has_letters = self._request(readers.count, topology.dead(queue))
         letter = self.dead_letter(queue, event_id) if has_letters else None
         return None if letter is None else InspectedEvent(EventState.DEAD, letter)
@@ -305,8 +321,7 @@ class RabbitMQBroker(Broker):
         so that they delete it on arrival.
 
         Needs read permission on the delay queues and write permission on ``postroom.control``."""
-        is_wanted = _reporting(lambda event: event.id == event_id and not overtakes(event, requested_at), on_deleted)
-        if self._request(partial(delayed_events.delete_delayed, only_one=True), self._reader, queue, is_wanted):
+        if self._delete_one_delayed(queue, event_id, on_deleted, requested_at):
             return CancelOutcome.CANCELLED
         try:
             mode = CancelMode.ANY if running else CancelMode.UNSTARTED
@@ -317,6 +332,21 @@ class RabbitMQBroker(Broker):
             return outcome
         self._delete_on_arrival(queue, event_id, requested_at or time_of_day.now())
         return CancelOutcome.MARKED
+
+    def _delete_one_delayed(
+        self, queue: str, event_id: str, on_deleted: DeletedCallback, requested_at: float | None
+    ) -> bool:
+        result = self._look_up(IdLookup(queue, {event_id: requested_at or time_of_day.now()}, only_one=True))
+        if result.deleted is not None:
+            on_deleted([result.deleted.message])
+            return True
+        if not result.kept:
+            return False
+        # The event seems newer than the cancellation, as when its publisher's clock is ahead.
+        is_wanted = _reporting(lambda event: event.id == event_id and not overtakes(event, requested_at), on_deleted)
+        return (
+            self._request(partial(delayed_events.delete_delayed, only_one=True), self._reader, queue, is_wanted) > 0
+        )
 
     def _delete_on_arrival(self, queue: str, event_id: str, requested_at: float) -> None:
         """Has all consumers drop the events with this id that were published until ``requested_at``."""

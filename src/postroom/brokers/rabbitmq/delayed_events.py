@@ -6,31 +6,64 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 
+from msgspec import Struct
+
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import Unsupported
 
-from . import delays, due_times, topology
+from . import delays, due_times, messages, topology
 from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, Judge, lock, visit
 from .confirms import ConfirmChannel
 from .rotation import CarefulReader
 
 
+class IdLookup(Struct, frozen=True):
+    """Finds or deletes a queue's delayed events by their ids. Another process may carry it out, even after its caller
+    has given up, so it says by a time which events it means.
+
+    Attributes:
+        delete_until: For each id, the time until which the events that are to be deleted were published.
+        only_one: Whether it ends when it has deleted an event, and returns that.
+        returns_kept: Whether it returns the last event that it has kept.
+    """
+
+    queue: str
+    delete_until: dict[str, float]
+    only_one: bool = False
+    returns_kept: bool = False
+
+
+class FoundEvent(Struct, frozen=True):
+    """A delayed event as RabbitMQ has delivered it, with the seconds until it is due."""
+
+    seconds: float
+    properties: bytes
+    body: bytes
+
+    @property
+    def message(self) -> Message:
+        return messages.decode(self.properties, self.body).message
+
+
+class LookupResult(Struct):
+    """What an ``IdLookup`` has found. ``kept`` says for each id when its remaining events were published."""
+
+    kept: dict[str, list[float]] = {}
+    last_kept: FoundEvent | None = None
+    deleted: FoundEvent | None = None
+
+
 async def delayed(
-    connection: AMQPConnection,
-    reader: CarefulReader,
-    queues: Sequence[str],
-    which: Callable[[Message], bool] = lambda _: True,
+    connection: AMQPConnection, reader: CarefulReader, queues: Sequence[str]
 ) -> dict[str, list[tuple[float, Message]]]:
-    """Returns, by queue, the delayed events that ``which`` selects, each with the seconds until it is due, soonest
-    first."""
+    """Returns, by queue, the delayed events, each with the seconds until it is due, soonest first."""
     found: dict[str, dict[str, tuple[float, Message]]] = {queue: {} for queue in queues}
 
-    def note(queue: str, seconds: float, event: Message) -> SweepAction:
-        if which(event):
-            found[queue][event.id] = seconds, event
+    def note(queue: str, seconds: float, event: BrowsedEvent) -> SweepAction:
+        found[queue][event.message.id] = seconds, event.message
         return SweepAction.KEEP
 
     await _visit_delayed(connection, reader, {queue: partial(note, queue) for queue in queues})
@@ -47,9 +80,9 @@ async def delete_delayed(
     """Deletes the delayed events that ``which`` selects, or ``only_one`` of them, and returns their number."""
     deleted = 0
 
-    def decide(_: float, event: Message) -> SweepAction:
+    def decide(_: float, event: BrowsedEvent) -> SweepAction:
         nonlocal deleted
-        is_chosen = which(event)
+        is_chosen = which(event.message)
         deleted += is_chosen
         return SweepAction.DROP if is_chosen else SweepAction.KEEP
 
@@ -57,21 +90,36 @@ async def delete_delayed(
     return deleted
 
 
-async def keep_latest(connection: AMQPConnection, reader: CarefulReader, queue: str, new: Sequence[Message]) -> None:
-    """Deletes the delayed events with the ids of ``new``, except the one of each id that was published last. Each of
-    several concurrent callers has published its events before, so the last one to read sees them all."""
-    own = {event.id: event.published for event in sorted(new, key=lambda event: event.published)}
-    latest = dict(own)
+async def look_up(
+    connection: AMQPConnection, reader: CarefulReader, lookups: Sequence[IdLookup]
+) -> list[LookupResult]:
+    """Carries out all lookups in one reading, and returns their results in the same order."""
+    results = [LookupResult() for _ in lookups]
+    by_id: defaultdict[tuple[str, str], list[tuple[IdLookup, LookupResult]]] = defaultdict(list)
+    for lookup, result in zip(lookups, results, strict=True):
+        for event_id in lookup.delete_until:
+            by_id[lookup.queue, event_id].append((lookup, result))
+    unfinished_count = len(lookups)
 
-    def is_superseded(event: Message) -> bool:
-        if event.id not in latest:
-            return False
-        latest[event.id] = max(latest[event.id], event.published)
-        return event.published < latest[event.id]
+    def decide(queue: str, seconds: float, event: BrowsedEvent) -> SweepAction:
+        nonlocal unfinished_count
+        message = event.message
+        askers = [(lookup, result) for lookup, result in by_id.get((queue, message.id), ()) if not result.deleted]
+        for lookup, result in askers:
+            if message.published <= lookup.delete_until[message.id]:
+                if lookup.only_one:
+                    result.deleted = FoundEvent(seconds, event.properties, event.body)
+                    unfinished_count -= 1
+                return SweepAction.DROP
+        for lookup, result in askers:
+            result.kept.setdefault(message.id, []).append(message.published)
+            if lookup.returns_kept:
+                result.last_kept = FoundEvent(seconds, event.properties, event.body)
+        return SweepAction.KEEP
 
-    await delete_delayed(connection, reader, queue, is_superseded)
-    if latest != own:  # The first pass may have kept events before it came to the latest.
-        await delete_delayed(connection, reader, queue, is_superseded)
+    judges = {lookup.queue: partial(decide, lookup.queue) for lookup in lookups}
+    await _visit_delayed(connection, reader, judges, lambda: not unfinished_count)
+    return results
 
 
 async def make_due(
@@ -82,7 +130,8 @@ async def make_due(
     one."""
     generations: dict[str, int | None] = {}  # by id: the event's generation, or None if it is not selected
 
-    def decide(_: float, event: Message) -> SweepAction:
+    def decide(_: float, browsed: BrowsedEvent) -> SweepAction:
+        event = browsed.message
         generation = h.number(event.headers, h.GENERATION)
         if event.id not in generations:
             generations[event.id] = generation if which(event) else None
@@ -96,7 +145,7 @@ async def make_due(
 async def _visit_delayed(
     connection: AMQPConnection,
     reader: CarefulReader,
-    judges: Mapping[str, Callable[[float, Message], SweepAction]],
+    judges: Mapping[str, Callable[[float, BrowsedEvent], SweepAction]],
     is_done: Callable[[], bool] = lambda: False,
 ) -> None:
     """Calls each queue's judge with the seconds until each of its delayed events is due, and the event, and applies
@@ -116,7 +165,7 @@ async def _visit_delayed(
             if seconds is None:
                 actions.append(SweepAction.KEEP)
                 continue
-            action = judges[queue](seconds, event.message)
+            action = judges[queue](seconds, event)
             actions.append(action)
             awaited_ids[level].discard(event.message.id)
             if action is SweepAction.REQUEUE:
