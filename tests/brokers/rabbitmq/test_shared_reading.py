@@ -13,7 +13,8 @@ from msgspec import structs
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
-from postroom.brokers.rabbitmq import delays, readers, shared_reading
+from postroom.brokers.rabbitmq import delays, readers, shared_reading, topology
+from postroom.brokers.rabbitmq.amqp.connection import Channel
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.shared_reading import LOOKUPS
 from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT, eventually
@@ -273,3 +274,18 @@ def test_a_delayed_job_is_cancelled_during_an_alarm(host, monkeypatch):
     finally:
         host.node.set_memory("0.6")
     assert host.delayed() == []
+
+
+def test_a_reschedule_before_the_first_worker_closes_no_channel_that_rabbitmq_is_closing(host, monkeypatch):
+    """RabbitMQ sometimes leaves such a close unanswered, and the reschedule would then raise PublishUnknown."""
+    was_open = []
+    received = Channel.received
+
+    def note_close(channel, method, properties):
+        if isinstance(method, pika.spec.Channel.Close) and topology.CONTROL in method.reply_text:
+            was_open.append(channel.open)
+        received(channel, method, properties)
+
+    monkeypatch.setattr(Channel, "received", note_close)
+    host.broker.publish("remind", [replacement("trial", "new", time.time())], DELAY, TIMEOUT)
+    assert was_open == [True]

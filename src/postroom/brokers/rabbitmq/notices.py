@@ -102,8 +102,11 @@ async def ask(
 
 async def publish_cancelled(connection: AMQPConnection, queue: str, event_id: str, requested_at: float) -> None:
     """Tells all consumers to delete this event when it arrives, unless it was published after ``requested_at``."""
-    async with await connection.channel() as channel:
-        _publish(channel, CancelQuestion(queue, event_id, WHEN_IT_ARRIVES, requested_at))
+    with suppress(NotFound, NotPermitted):  # The exchange is missing until a consumer has connected.
+        async with await connection.channel() as channel:
+            _publish(channel, CancelQuestion(queue, event_id, WHEN_IT_ARRIVES, requested_at))
+            # This waits for a refusal. If both sides closed the channel at once, RabbitMQ might never answer.
+            await channel.call("basic_qos", prefetch_count=0)
 
 
 def _publish(channel: Channel, question: Question, reply_to: str | None = None) -> None:
