@@ -139,7 +139,6 @@ def test_each_job_of_a_shared_queue_has_its_own_cost(simulated):
     assert_spaced_by_cost(starts)
 
 
-@pytest.mark.medium
 def test_each_retry_costs_again(simulated):
     importlib.import_module(APP).retried.enqueue(2000)
     assert_spaced_by_cost(serve(simulated, "retried", 3))
