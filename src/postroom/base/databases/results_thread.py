@@ -42,6 +42,7 @@ class Query(Struct, eq=False):
         after_commit: Whether it runs at the end of its batch. It must then see the batch's changes, and all that
             other processes have committed before those.
         epoch: The database's epoch in which it must run. See ``ResultsThread.fenced``.
+        previous: The query that must succeed before this one may run.
         result: The rows that it has read, or the number that it has changed.
         error: The exception, if it has failed.
         locked: Whether it has failed because another transaction has locked a row.
@@ -52,6 +53,7 @@ class Query(Struct, eq=False):
     changes: bool
     after_commit: bool = False
     epoch: str = ""
+    previous: Query | None = None
     result: Any = None
     error: Exception | None = None
     locked: bool = False
@@ -60,7 +62,7 @@ class Query(Struct, eq=False):
 class _QueryRequest(Struct, eq=False):
     """The queries of one caller. ``answered`` is called when they have run, on ``loop`` if there is one."""
 
-    query: Query
+    queries: list[Query]
     check: Query | None
     answered: Callable[[], object]
     loop: AbstractEventLoop | None = None
@@ -95,8 +97,14 @@ class ResultsThread:
         return view
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        result, _ = self._run((statement, values), changes=changes, check=None)
+        (result,), _ = self._run([(statement, values)], changes=changes)
         return result
+
+    def run_in_order(self, changes: Sequence[Statement], read: Statement | None = None) -> list[Any]:
+        """Commits the changes and then runs ``read``, in one round trip, and returns the result of each. If one
+        fails, the later ones do not run, and the earlier ones may be committed. They must all be idempotent."""
+        results, _ = self._run(changes, changes=True, read=read)
+        return results
 
     async def call_async(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         """Runs a statement and returns its rows, or their number if it ``changes`` rows. Retries while a row is
@@ -109,24 +117,41 @@ class ResultsThread:
         and the rows found. Of the callers that share a commit and a check, the first that has changed a row acts
         for the later ones, which get None. If it has stopped waiting, its retry must repeat the call. A caller that
         has changed nothing acts for nobody, because its retry may already be over."""
-        return self._run(change, changes=True, check=check)
+        (changed_count,), rows = self._run([change], changes=True, check=check)
+        return changed_count, rows
 
     async def change_and_check_async(self, change: Statement, check: Statement) -> tuple[int, Any]:
         return await self._run_async(change, changes=True, check=check)
 
-    def _run(self, statement: Statement, *, changes: bool, check: Statement | None) -> tuple[Any, Any]:
+    def _run(
+        self,
+        statements: Sequence[Statement],
+        *,
+        changes: bool,
+        read: Statement | None = None,
+        check: Statement | None = None,
+    ) -> tuple[list[Any], Any]:
         deadline = time.monotonic() + STATEMENT_TIMEOUT
         while True:
             completion = gate()
-            request = _QueryRequest(
-                Query(*statement, changes=changes, epoch=self._epoch), _make_check_query(check), completion.open
-            )
+            queries = self._make_queries(statements, changes=changes, read=read)
+            request = _QueryRequest(queries, _make_check_query(check), completion.open)
             self._thread.put(request)
             if not completion.wait(2 * STATEMENT_TIMEOUT):
                 raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
-            if not request.query.locked or time.monotonic() >= deadline:
-                return self._get_result(request.query), self._get_result(request.check)
+            if not request.queries[-1].locked or time.monotonic() >= deadline:
+                return [self._get_result(query) for query in request.queries], self._get_result(request.check)
             sleep(LOCK_RETRY_INTERVAL)
+
+    def _make_queries(self, statements: Sequence[Statement], *, changes: bool, read: Statement | None) -> list[Query]:
+        queries = []
+        query = None
+        for statement, values in statements:
+            query = Query(statement, values, changes=changes, epoch=self._epoch, previous=query)
+            queries.append(query)
+        if read is not None:
+            queries.append(Query(*read, changes=False, after_commit=True, epoch=self._epoch, previous=query))
+        return queries
 
     async def _run_async(self, statement: Statement, *, changes: bool, check: Statement | None) -> tuple[Any, Any]:
         import asyncio
@@ -135,11 +160,12 @@ class ResultsThread:
         while True:
             completion = asyncio.Event()
             query = Query(*statement, changes=changes, epoch=self._epoch)
-            request = _QueryRequest(query, _make_check_query(check), completion.set, asyncio.get_running_loop())
+            request = _QueryRequest([query], _make_check_query(check), completion.set, asyncio.get_running_loop())
             self._thread.put(request)
             await completion.wait()
-            if not request.query.locked or time.monotonic() >= deadline:
-                return self._get_result(request.query), self._get_result(request.check)
+            (query,) = request.queries
+            if not query.locked or time.monotonic() >= deadline:
+                return self._get_result(query), self._get_result(request.check)
             await asyncio.sleep(LOCK_RETRY_INTERVAL)
 
     def _get_result(self, query: Query | None) -> Any:
@@ -162,8 +188,20 @@ class ResultsThread:
                 self._run_batch(_share_reads(batch))
             except Exception as error:  # noqa: BLE001 - raised in the caller's thread
                 for request in batch:
-                    request.query.error = request.query.error or error
+                    for query in request.queries:
+                        query.error = query.error or error
             _answer(batch)
+
+
+def run_each_alone(queries: list[Query], run_batch: Callable[[list[Query]], None]) -> None:
+    """Runs the queries of a failed batch one by one. A query whose ``previous`` one has failed fails in the same
+    way."""
+    for query in queries:
+        if query.previous is not None and query.previous.error is not None:
+            query.error = query.previous.error
+            query.locked = query.previous.locked
+        else:
+            run_batch([query])
 
 
 def _make_check_query(statement: Statement | None) -> Query | None:
@@ -174,16 +212,18 @@ def _make_check_query(statement: Statement | None) -> Query | None:
 
 def _share_reads(batch: list[_QueryRequest]) -> list[Query]:
     """Gives the requests with identical reads the same query, and returns the queries to run."""
-    queries: dict[object, Query] = {}
-    checks: dict[object, Query] = {}
+    before_commit: dict[object, Query] = {}
+    after_commit: dict[object, Query] = {}
     for request in batch:
-        query = request.query
+        for position, query in enumerate(request.queries):
+            is_shared = not query.changes and query.previous is None
+            key = (query.statement, query.epoch, *query.values) if is_shared else query
+            transaction = after_commit if query.after_commit else before_commit
+            request.queries[position] = transaction.setdefault(key, query)
         check = request.check
-        key = query if query.changes else (query.statement, query.epoch, *query.values)
-        request.query = queries.setdefault(key, query)
         if check is not None:
-            request.check = checks.setdefault((check.statement, *check.values), check)
-    return [*queries.values(), *checks.values()]
+            request.check = after_commit.setdefault((check.statement, *check.values), check)
+    return [*before_commit.values(), *after_commit.values()]
 
 
 def _answer(batch: list[_QueryRequest]) -> None:
@@ -194,7 +234,7 @@ def _answer(batch: list[_QueryRequest]) -> None:
     for request in batch:
         if request.check in claimed_checks:
             request.check = None
-        elif request.check is not None and request.query.error is None and request.query.result:
+        elif request.check is not None and request.queries[0].error is None and request.queries[0].result:
             claimed_checks.add(request.check)
         callbacks[request.loop].append(request.answered)
     for loop, loop_callbacks in callbacks.items():

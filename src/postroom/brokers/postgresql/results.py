@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 from psycopg import errors
 
-from postroom.base.databases.results_thread import UNLESS_LOCKED, Query, ResultsThread
+from postroom.base.databases.results_thread import UNLESS_LOCKED, Query, ResultsThread, run_each_alone
 from postroom.errors import BrokerError
 
 from . import faults
@@ -50,17 +50,17 @@ def _send(connection: PostgreSQLConnection, queries: list[Query]) -> None:
         locked = isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected)
         if not (locked or faults.is_data_error(error) or isinstance(error, errors.ProgrammingError)):
             raise
-        # One of them is at fault, or needs a row that another process has locked: each gets a transaction of its own.
-        for query in queries:
-            if len(queries) > 1:
-                _send(connection, [query])
-            elif locked and query.statement.endswith(UNLESS_LOCKED):
-                query.result = 0
-            elif isinstance(error, errors.InvalidTextRepresentation) and HAS_ENDED in str(error):
-                query.error = BrokerError(f"{connection.server.shown} {HAS_ENDED}")
-            else:
-                query.error = error
-                query.locked = locked
+        if len(queries) > 1:  # One of them is at fault, or needs a row that another process has locked.
+            run_each_alone(queries, partial(_send, connection))
+            return
+        (query,) = queries
+        if locked and query.statement.endswith(UNLESS_LOCKED):
+            query.result = 0
+        elif isinstance(error, errors.InvalidTextRepresentation) and HAS_ENDED in str(error):
+            query.error = BrokerError(f"{connection.server.shown} {HAS_ENDED}")
+        else:
+            query.error = error
+            query.locked = locked
         return
     for query, result in zip(queries, pending_results, strict=True):
         query.result = result.rowcount if query.changes else result.fetchall()

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from postroom.base.databases.results_thread import Query, ResultsThread
+from postroom.base.databases.results_thread import Query, ResultsThread, run_each_alone
 from postroom.errors import BrokerError
 
 from . import faults
@@ -30,8 +30,7 @@ def _carry_out(handle: Handle, queries: list[Query]) -> None:
     except Exception as error:  # noqa: BLE001 - raised in the caller's thread
         # Retry each query alone to isolate a bad one, unless the batch may have been committed.
         if len(queries) > 1 and not isinstance(error, BrokerError) and not faults.busy(error):
-            for query in queries:
-                _carry_out(handle, [query])
+            run_each_alone(queries, partial(_carry_out, handle))
         else:
             for query in queries:
                 query.error = error

@@ -1,5 +1,6 @@
 """The stored state of a flow: its own row in the table ``results``."""
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -204,6 +205,14 @@ def stored_in(row: ResultRow) -> StoredFlow:
     if record.cancellation and not record.cutoff:  # Release 0.11 or earlier has cancelled it.
         record = msgspec.structs.replace(record, cutoff=row.at)
     return StoredFlow(state, row.source, record, version=row.at)
+
+
+def own_row_in(rows: Iterable[ResultRow]) -> ResultRow | None:
+    """Returns the flow's own row, if it is among these."""
+    for row in rows:
+        if not row.step:
+            return row
+    return None
 
 
 def begun_in(row: ResultRow, instance: str) -> ResultRow | None:

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import Final
 
 import msgspec
+from msgspec import Struct
 from msgspec.structs import replace
 
 from postroom import extend
@@ -28,6 +29,7 @@ from postroom.errors import BrokerError
 from postroom.extend import Broker, MissingQueue, SweepAction
 from postroom.extensions.results.argument_hashes import hash_call
 from postroom.extensions.results.copies import is_held_back
+from postroom.extensions.results.flow_changes import FlowChange
 from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.item_rows import ItemRows, is_complete
 from postroom.extensions.results.outcome_rows import OutcomeRows, encode_tenant
@@ -49,11 +51,21 @@ from .fingerprint import Details, details_in
 from .later_starts import copies_of, parked_starts
 from .machine import DeliveryInput, DropInput, FollowUp, FunctionInput, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, FlowCancellation, Timer, message_for
-from .record import NOTIFIED, PARKED, SUSPENDED, TOMBSTONE, FlowRecord, StoredFlow, stored_in, taken_in
+from .record import NOTIFIED, PARKED, SUSPENDED, TOMBSTONE, FlowRecord, StoredFlow, own_row_in, stored_in, taken_in
 
 PRECISION: Final = 0.05
 """Seconds by which a sleep or a timeout may end early."""
 TOMBSTONE_RETENTION: Final = 7 * 86400.0
+
+
+class AppliedInput(Struct):
+    """What an input has done: it has met the state ``before``, and has left the state ``after``. If a delivery has
+    claimed the flow, ``rows`` are all those of the flow but its output, as they were just after the claim."""
+
+    before: StoredFlow | None
+    after: StoredFlow | None
+    action: FollowUp
+    rows: Sequence[ResultRow] = ()
 
 
 class FlowStore:
@@ -96,44 +108,55 @@ class FlowStore:
     def output(self, flow: str) -> OutputRows:
         return OutputRows(self.results.table, self.queue, flow)
 
-    def begin(self, arrived: DeliveryInput) -> StoredFlow | None:
-        """Claims a new flow without reading first, and returns its state. Returns None if the event is no start, or
-        if the flow has a row."""
-        first, _ = transition(None, arrived)
-        if first is None:
-            return None
-        first, row = _versioned(None, first)
-        return first if self.results.swap_own(arrived.event.id, None, row, MAX_RETENTION) else None
-
     def apply(
         self, flow: str, stored: StoredFlow | None, arrived: Input, kept: float = DEFAULT_RETENTION
     ) -> tuple[StoredFlow | None, FollowUp]:
         """Stores the state that follows an input, and returns it with the action. ``stored`` is the latest state that
-        the caller knows: the write is a compare-and-swap. If the flow ends, its row is ``kept`` for so many
-        seconds."""
+        the caller knows: the write is a compare-and-swap. If the flow ends, its row is ``kept`` for so many seconds.
+        If it is done, the rows of its steps are deleted."""
+        applied = self._apply(flow, stored, arrived, kept)
+        return applied.after, applied.action
+
+    def deliver(self, stored: StoredFlow | None, arrived: DeliveryInput) -> AppliedInput:
+        """Does what ``apply`` does, and also reads the rows of a flow that is to run."""
+        return self._apply(arrived.event.id, stored, arrived, DEFAULT_RETENTION)
+
+    def _apply(self, flow: str, stored: StoredFlow | None, arrived: Input, kept: float) -> AppliedInput:
         while True:
             after, action = transition(stored, arrived)
             if after is None or after == stored:
-                return after, action
-            if after.state in ENDED and stored is not None and stored.record.event is not None:
-                start = stored.record.event
-                hashes = hash_call(self.queue, start)
-                progress = arrived.progress if isinstance(arrived, FunctionInput) else stored.record.progress
-                tenant = encode_tenant(start.headers, progress)
-                OutcomeRows.of(self.results).set_arguments(flow, hashes, tenant=tenant)
+                return AppliedInput(stored, after, action)
+            rows: Sequence[ResultRow] = ()
             if stored is not None and stored.state is after.state is FlowState.CANCELLED:
                 # Only the cutoff moves. The time of the flow's end stays, and so does its retention.
                 row = _row_of(after)
                 self.results.change_source(flow, _row_of(stored), row.source)
             else:
                 after, row = _versioned(stored, after)
-                before = None if stored is None else (stored.version, stored.source())
-                if self.results.swap_own(flow, before, row, kept if after.state in ENDED else MAX_RETENTION):
-                    return after, action
-            current_row = self.results.one(flow)
+                is_stored, rows = self._swap(flow, stored, row, arrived, kept)
+                if is_stored:
+                    return AppliedInput(stored, after, action, rows)
+            current_row = own_row_in(rows) or self.results.one(flow)
             if current_row == row:  # the write has succeeded, perhaps in a try whose answer was lost
-                return after, action
+                return AppliedInput(stored, after, action, rows)
             stored = None if current_row is None else stored_in(current_row)
+
+    def _swap(
+        self, flow: str, stored: StoredFlow | None, row: ResultRow, arrived: Input, kept: float
+    ) -> tuple[bool, Sequence[ResultRow]]:
+        """Replaces the ``stored`` state by ``row``, and returns whether it did. For a claim, it also returns the
+        flow's rows. They are read after it, because a result that arrived before it has woken nobody."""
+        has_ended = row.state in ENDED
+        version = None if stored is None else (stored.version, stored.source())
+        change = FlowChange(self._table, self.queue, flow, version, row, kept if has_ended else MAX_RETENTION)
+        if isinstance(arrived, DeliveryInput) and row.state == FlowState.RUNNING:
+            return self.call(change.store_and_read)
+        if not has_ended or stored is None or stored.record.event is None:
+            return self.call(change.store), ()
+        start = stored.record.event
+        progress = arrived.progress if isinstance(arrived, FunctionInput) else stored.record.progress
+        tenant = encode_tenant(start.headers, progress)
+        return self.call(partial(change.store_end, hash_call(self.queue, start), tenant)), ()
 
     # The end of a cancelled flow
 

@@ -18,6 +18,7 @@ lazy from .namespaces import find_prefix, join
 lazy from .results import OF_NAMESPACE
 
 _IGNORE_CONFLICTS: Final = "ON CONFLICT DO NOTHING"
+_UPDATE_CONFLICTS: Final = "ON CONFLICT (queue, event, step, item) DO UPDATE SET"
 _QUEUE_PLACEHOLDERS: Final = re.compile(
     r"""\bqueue\ =\ %s
     | \bqueue\ IN\ \(%s(?:,\ %s)*\)
@@ -117,6 +118,9 @@ def translate_statement(vendor: str, statement: str) -> str:
         statement = statement.replace(f"{keyword} results", f"{keyword} {RESULTS}")
     if vendor == "mysql" and _IGNORE_CONFLICTS in statement:
         statement = statement.replace(_IGNORE_CONFLICTS, "").replace("INSERT", "INSERT IGNORE", 1)
+    if vendor == "mysql" and _UPDATE_CONFLICTS in statement:
+        statement = statement.replace(_UPDATE_CONFLICTS, "ON DUPLICATE KEY UPDATE")
+        statement = re.sub(r"\bexcluded\.(\w+)", r"VALUES(\1)", statement)
     return statement
 
 

@@ -54,7 +54,7 @@ def encode_tenant(headers: Headers, progress: Progress | None = None) -> bytes:
 
 
 def progress_in(row: ResultRow) -> Progress | None:
-    """Returns the progress in the row that ``set_arguments`` has written."""
+    """Returns the progress in the row with the hashes of a flow's arguments."""
     fields = msgspec.json.decode(row.body) or {}
     return msgspec.convert(fields.get(_PROGRESS), Progress | None)
 

@@ -7,7 +7,7 @@ from typing import Any, Final, Self
 
 from msgspec import Struct, structs
 
-from postroom.base.databases.results_thread import ResultsThread
+from postroom.base.databases.results_thread import ResultsThread, Statement
 from postroom.errors import HOW_TO_GIVE, Unsupported
 from postroom.extend import Broker, ResultsTable, broker, current
 
@@ -50,14 +50,13 @@ _ROWS_WITH_EXPIRY: Final = f"SELECT expires, {COLUMNS} FROM results WHERE {OF_EV
 VERSION_TOLERANCE: Final = 0.0004
 HAS_VERSION: Final = f"abs(at - %s) < {VERSION_TOLERANCE}"
 DELETE_WHERE: Final = f"DELETE FROM results WHERE {OF_EVENT} AND "  # noqa: S608
-_ROWS_WITHOUT_OUTPUT: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND {NO_OUTPUT}"  # noqa: S608
+ROWS_WITHOUT_OUTPUT: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND {NO_OUTPUT}"  # noqa: S608
 _STEP_ROW: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND step = %s AND item = %s"  # noqa: S608
 _OWN_ROW: Final = f"SELECT {COLUMNS} FROM results WHERE {OWN}"  # noqa: S608
 SET_OWN: Final = f"""
 UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {OWN}
 """  # noqa: S608
 _SET_EXPIRY: Final = f"UPDATE results SET expires = %s WHERE {OWN}"  # noqa: S608
-_SWAP_OWN: Final = f"{SET_OWN} AND {HAS_VERSION} AND source = %s"
 # MySQL does not delete from a table that it selects from, unless another SELECT is around that.
 _FORGET_DEAD: Final = f"""
 DELETE FROM results WHERE queue = %s AND event IN (
@@ -103,7 +102,7 @@ class Results:
 
     def read_rows(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its output, as they were at one moment."""
-        return [decode_row(columns) for columns in self._select(_ROWS_WITHOUT_OUTPUT, self._queue, event)]
+        return [decode_row(columns) for columns in self._select(ROWS_WITHOUT_OUTPUT, self._queue, event)]
 
     def read_steps(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its own."""
@@ -152,18 +151,6 @@ class Results:
         """Writes the event's own row. The rows expire after ``retention`` seconds."""
         if not self.add(event, "", 0, state, source, body, retention):  # Few events have a row already.
             self._write_own(SET_OWN, event, state, source, body, retention)
-
-    def swap_own(
-        self, event: str, expected_version: tuple[float, str] | None, row: ResultRow, retention: float
-    ) -> bool:
-        """Compares and swaps a flow's own row, and returns whether it was written.
-
-        ``expected_version`` has the time and the source of the stored row, or is None if there must be none."""
-        expires = time.time() + retention
-        if expected_version is None:
-            return bool(self._change(ADD, self._queue, event, expires, *structs.astuple(row)))
-        values = row.state, row.source, row.body, row.at, expires
-        return bool(self._change(_SWAP_OWN, *values, self._queue, event, *expected_version))
 
     def keep_for(self, event: str, retention: float) -> None:
         """Lets all rows of an event expire after ``retention`` seconds."""
@@ -236,12 +223,24 @@ def make_placeholders(values: Sequence[object]) -> str:
 
 def plain_values(values: Sequence[object]) -> tuple[object, ...]:
     """Replaces states by plain integers, because some drivers send an enum by its name."""
-    return tuple(int(value) if isinstance(value, IntEnum) else value for value in values)
+    return tuple([int(value) if isinstance(value, IntEnum) else value for value in values])
 
 
 def decode_row(columns: Sequence[object]) -> ResultRow:
     step, item, state, source, body, at = columns
     return ResultRow(str(step), int(item), int(state), str(source), bytes(body), float(at))  # type: ignore[call-overload, arg-type]
+
+
+def run_in_order(table: ResultsTable, changes: Sequence[Statement], read: Statement | None = None) -> list[Any]:
+    """Commits the changes and then runs ``read``, and returns the result of each. A broker's own table needs one
+    round trip for that. If one fails, the later ones do not run, and the earlier ones may be committed. They must all
+    be idempotent."""
+    if isinstance(table, ResultsThread):
+        return table.run_in_order(changes, read)
+    outcomes = [table(statement, values, WRITE) for statement, values in changes]
+    if read is not None:
+        outcomes.append(table(*read, READ))
+    return outcomes
 
 
 def fenced(table: ResultsTable, epoch: str) -> ResultsTable:

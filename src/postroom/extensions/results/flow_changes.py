@@ -1,0 +1,86 @@
+"""Compares and swaps a flow's own row, together with the statements that belong to that change of its state.
+
+Each change takes one call of ``run_in_order``, whose round trip and commit are shared by concurrent flows.
+"""
+
+import time
+from typing import Final
+
+from postroom.base.databases.results_thread import Statement
+from postroom.extend import ResultsTable
+
+from .argument_hashes import ARGUMENTS
+from .results import (
+    ADD,
+    COLUMNS,
+    DELETE_WHERE,
+    HAS_VERSION,
+    MAX_RETENTION,
+    NO_OUTPUT,
+    OWN,
+    ROWS_WITHOUT_OUTPUT,
+    SET_OWN,
+    ResultRow,
+    decode_row,
+    run_in_order,
+)
+from .states import FlowState
+
+_SWAP_OWN: Final = f"{SET_OWN} AND {HAS_VERSION} AND source = %s"
+_SET_ARGUMENTS: Final = f"""
+INSERT INTO results (queue, event, expires, {COLUMNS}) VALUES (%s, %s, %s, '{ARGUMENTS}', 0, 0, %s, %s, %s)
+ON CONFLICT (queue, event, step, item) DO UPDATE SET
+source = excluded.source, body = excluded.body, at = excluded.at, expires = excluded.expires
+"""  # noqa: S608
+# MySQL does not delete from a table that it selects from, unless another SELECT is around that.
+_FORGET_STEPS_IF_DONE: Final = f"""
+{DELETE_WHERE} step > '' AND {NO_OUTPUT}
+AND EXISTS (SELECT 1 FROM (SELECT state FROM results WHERE {OWN} LIMIT 1) AS flow WHERE state = {FlowState.DONE:d})
+"""  # noqa: S608
+
+
+class FlowChange:
+    """The replacement of a flow's own row by ``row``, which expires after ``retention`` seconds. ``expected_version``
+    has the time and the source of the stored row, or is None if there must be none.
+
+    Call one of the methods to store it. They are idempotent, and raise what the table raises."""
+
+    def __init__(
+        self,
+        table: ResultsTable,
+        queue: str,
+        flow: str,
+        expected_version: tuple[float, str] | None,
+        row: ResultRow,
+        retention: float,
+    ) -> None:
+        self._table = table
+        self._key = queue, flow
+        self._state = row.state
+        expires = time.time() + retention
+        values = int(row.state), row.source, row.body, row.at
+        self._swap: Statement
+        if expected_version is None:
+            self._swap = ADD, (queue, flow, expires, "", 0, *values)
+        else:
+            self._swap = _SWAP_OWN, (*values, expires, queue, flow, *expected_version)
+
+    def store(self) -> bool:
+        """Returns whether the row was written."""
+        (changed_count,) = run_in_order(self._table, [self._swap])
+        return bool(changed_count)
+
+    def store_and_read(self) -> tuple[bool, list[ResultRow]]:
+        """Returns whether the row was written, and the flow's rows after the commit, without its output."""
+        changed_count, rows = run_in_order(self._table, [self._swap], (ROWS_WITHOUT_OUTPUT, self._key))
+        return bool(changed_count), [decode_row(columns) for columns in rows]
+
+    def store_end(self, hashes: str, tenant: bytes) -> bool:
+        """Returns whether the row was written. Before it, this stores the hashes of the flow's arguments and what
+        ``encode_tenant`` returns. After it, a flow that is done loses the rows of its steps."""
+        now = time.time()
+        changes = [(_SET_ARGUMENTS, (*self._key, now + MAX_RETENTION, hashes, tenant, now)), self._swap]
+        if self._state == FlowState.DONE:
+            changes.append((_FORGET_STEPS_IF_DONE, (*self._key, *self._key)))
+        _, changed_count, *_ = run_in_order(self._table, changes)
+        return bool(changed_count)
