@@ -1,11 +1,13 @@
 """What an attempt reports about the steps of a flow, for the history, the metrics and the diagnosis."""
 
 import re
-from typing import Literal
+from typing import Final, Literal
 
 from msgspec import Struct
 
 from .error_info import ErrorInfo
+
+_NUMBER_AND_TURN: Final = re.compile(r"(#\d+)?(@\d+)?$")
 
 
 class RecordedStep(Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -66,6 +68,8 @@ class StepReport(Struct, array_like=True):
         error_type: The type of the step's own exception, if the attempt has failed with its ``StepFailed``.
         fields: Further values by which the history finds the attempt. A handler that is no flow may report these too.
         reply: What the server that the handler has called has answered.
+        application_seconds: How long the application's code has run, if the attempt has otherwise waited for commits
+            that it shares with others.
     """
 
     step: str = ""
@@ -76,10 +80,11 @@ class StepReport(Struct, array_like=True):
     error_type: str = ""
     fields: dict[str, list[str]] = {}
     reply: str = ""
+    application_seconds: float | None = None
 
 
 def base_name(checkpoint: str) -> str:
     """Returns the name of a checkpoint without its number and its turn, such as ``charge`` for ``charge#2@3``."""
     if not checkpoint[-1:].isdecimal():
         return checkpoint
-    return re.sub(r"(#\d+)?(@\d+)?$", "", checkpoint)
+    return _NUMBER_AND_TURN.sub("", checkpoint)

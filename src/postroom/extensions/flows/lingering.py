@@ -39,12 +39,12 @@ MAX_POLL_INTERVAL: Final = 0.02
 
 
 class Lingering:
-    """The brief waits of one delivery. ``must_leave`` returns whether the flow has to give up its slot now."""
+    """The brief waits of one delivery. A wait's ``must_leave`` returns whether the flow has to give up its slot
+    now."""
 
-    def __init__(self, attempt: Attempt, journal: Journal, must_leave: Callable[[], bool], *, is_async: bool) -> None:
+    def __init__(self, attempt: Attempt, journal: Journal, *, is_async: bool) -> None:
         self._attempt = attempt
         self._journal = journal
-        self._must_leave = must_leave
         self._patience_per_row = PATIENCE_PER_ROW * (ASYNC_FACTOR if is_async else 1)
         self._durations: deque[float] = deque(maxlen=REMEMBERED_STEPS)
 
@@ -52,18 +52,19 @@ class Lingering:
         """Notes how long a parallel step has taken, also if an earlier delivery has waited for it."""
         self._durations.append(max(item.at for item in items) - step.at)
 
-    def for_items(self, step: str, count: int) -> Operation[bool]:
+    def for_items(self, step: str, count: int, must_leave: Callable[[], bool]) -> Operation[bool]:
         """Waits for all items of a step, and returns whether the journal has their results now."""
         if sum(not self._is_brief(seconds) for seconds in self._durations) > 1:
             return False
-        has_ended = yield from self._until(lambda: self._journal.store.is_complete(self._journal.id, step, count))
-        return has_ended and self._journal.load_items(step, count)
+        journal = self._journal
+        has_ended = yield from self._until(lambda: journal.store.is_complete(journal.id, step, count), must_leave)
+        return has_ended and journal.load_items(step, count)
 
-    def for_time(self, until: float) -> Operation[bool]:
+    def for_time(self, until: float, must_leave: Callable[[], bool]) -> Operation[bool]:
         """Waits for the end of a sleep, in seconds since the epoch, and returns whether it is over."""
         if not self._is_brief(until - self._attempt.clock()):
             return False
-        return (yield from self._until(lambda: self._attempt.clock() >= until))
+        return (yield from self._until(lambda: self._attempt.clock() >= until, must_leave))
 
     @property
     def _patience(self) -> float:
@@ -73,7 +74,7 @@ class Lingering:
     def _is_brief(self, seconds: float) -> bool:
         return seconds <= self._patience / 2
 
-    def _until(self, is_over: Callable[[], bool]) -> Operation[bool]:
+    def _until(self, is_over: Callable[[], bool], must_leave: Callable[[], bool]) -> Operation[bool]:
         journal = self._journal
         patience = self._patience
         # In a test, nothing else runs meanwhile, and the clock jumps.
@@ -86,7 +87,7 @@ class Lingering:
             has_ended = is_over()
             # This follows, so that a cancellation or a pause which came before the end keeps the flow from going on.
             journal.refresh()
-            if (journal.record.cancellation and not journal.record.cancelled_at) or self._must_leave():
+            if (journal.record.cancellation and not journal.record.cancelled_at) or must_leave():
                 return False
             if has_ended:
                 return True

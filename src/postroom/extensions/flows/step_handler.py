@@ -26,6 +26,7 @@ from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.states import StepState
 
 from . import lost_result
+from .application_time import ApplicationTime
 from .corrections import note_used_key
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
@@ -76,6 +77,7 @@ class StepHandler(Struct):
     def run(self) -> EncodedResult | FinalFailure:
         """Returns the step's result, or its failure after its last attempt. After an earlier attempt the exception is
         raised, so that the event is retried."""
+        application_time = ApplicationTime()
         try:
             self._begin()
             function, act = self.prepare()
@@ -88,9 +90,12 @@ class StepHandler(Struct):
                 return EncodedResult(*self._store(function, call()))
         except FAILURES as error:
             return self._failed(error)
+        finally:
+            application_time.stop(self.attempt.steps)
 
     async def run_async(self, limit: float | None = None) -> EncodedResult | FinalFailure:
         """Does what ``run`` does, for an async handler. ``limit`` is a time limit that the executor does not know."""
+        application_time = ApplicationTime()
         try:
             self._begin()
             function, act = self.prepare()
@@ -105,6 +110,8 @@ class StepHandler(Struct):
             if self.once or self.uses_key:
                 return await call_in_thread(partial(self._failed, error))
             return self._failed(error)
+        finally:
+            application_time.stop(self.attempt.steps)
 
     def _use_key(self) -> str:
         self.uses_key = True

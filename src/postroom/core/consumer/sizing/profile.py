@@ -104,7 +104,10 @@ class QueueProfile:
             jobs = len(outcome.places)
             if self.account.held_slots >= self.concurrency.slots(now):
                 self.concurrency.filled()
-            self.concurrency.ended(now, outcome.seconds / jobs, jobs, succeeded=succeeded)
+            application_seconds = None if outcome.steps is None else outcome.steps.application_seconds
+            self.concurrency.ended(
+                now, outcome.seconds / jobs, jobs, succeeded=succeeded, application_seconds=application_seconds
+            )
 
     def classify(self, now: float, *, is_exclusive: bool) -> None:
         """Derives from the measurements how the jobs use the CPU, and whether they are long."""
