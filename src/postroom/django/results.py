@@ -1,13 +1,15 @@
 """The table ``results`` in the project's database: for ``Run.once``, and on RabbitMQ for all checkpoints of flows."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from postroom.base.databases.connections import row_count
 from postroom.base.databases.dialect import Dialect
+from postroom.base.databases.results_thread import Statement
 from postroom.base.databases.tables import RESULTS
 from postroom.base.system import threads
 from postroom.errors import BrokerError, PostroomError
@@ -36,9 +38,22 @@ class DjangoResults(ApplicationTable):
         return not connections[self._alias].autocommit
 
     def _execute(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+        with self._use_database() as database:
+            return execute(database, translate_statement(database.vendor, statement), values, changes=changes)
+
+    def _execute_together(self, changes: Sequence[Statement]) -> list[int]:
+        with self._use_database() as database, transaction.atomic(self._alias, savepoint=False):
+            return [
+                execute(database, translate_statement(database.vendor, statement), values, changes=True)
+                for statement, values in changes
+            ]
+
+    @contextmanager
+    def _use_database(self) -> Iterator[BaseDatabaseWrapper]:
+        """Yields the connection, and converts its errors."""
         database = connections[self._alias]
         try:
-            return execute(database, translate_statement(database.vendor, statement), values, changes=changes)
+            yield database
         except DatabaseError as error:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(

@@ -6,6 +6,7 @@ from typing import Any
 from sqlalchemy import Connection, exc
 
 from postroom.base.databases.dialect import Dialect, vendor_of
+from postroom.base.databases.results_thread import Statement
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import ApplicationTable, translate_statement
 
@@ -31,12 +32,22 @@ class SQLAlchemyResults(ApplicationTable):
         return current_transaction() is not None
 
     def _execute(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+        (result,) = self._execute_all([(statement, values)], changes=changes)
+        return result
+
+    def _execute_together(self, changes: Sequence[Statement]) -> list[int]:
+        return self._execute_all(changes, changes=True)
+
+    def _execute_all(self, statements: Sequence[Statement], *, changes: bool) -> list[Any]:
         source = source_of(self._binding)
         shared = current_transaction()
         vendor = vendor_of(source.dialect.name)
 
-        def run(connection: Connection) -> Any:
-            return execute(connection, translate_statement(vendor, statement), values, changes=changes)
+        def run(connection: Connection) -> list[Any]:
+            return [
+                execute(connection, translate_statement(vendor, statement), values, changes=changes)
+                for statement, values in statements
+            ]
 
         if shared is not None and shared.admits(source.engine):
             return run(shared.connection)

@@ -25,6 +25,7 @@ from postroom import (
     Run,
     assign_queue,
     cancel_event,
+    current_event,
     current_events,
     event_status,
     flow,
@@ -36,7 +37,7 @@ from postroom.core.runtime import runtime
 from postroom.core.runtime.database import InboxStore
 from postroom.errors import RequestFailed
 from postroom.extensions.results.argument_hashes import ARGUMENTS
-from postroom.extensions.results.results import Results
+from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import StepState
 from postroom.testing import faults
 from postroom.testing.drained import Drained
@@ -309,6 +310,25 @@ def test_a_kept_result_is_stored_with_the_record(
 
 
 # Flows and results
+
+
+def test_the_end_of_a_flow_replaces_its_hashes_and_deletes_its_steps(
+    app: Application, books: Books, postroom: Room, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runtime.broker(), "results", None)  # as on RabbitMQ
+
+    @flow("sales")
+    def sell(run: Run, number: int) -> int:
+        current_event().progress(3, 4)
+        return run.step(abs, number)
+
+    rows = results("sales")
+    rows.add("A", ARGUMENTS, 0, 0, "of an earlier try", b"null")
+    event = queue_json_publish("sales", -7, event_id="A")
+    postroom.drain()
+    status = event_status("sales", event)
+    assert (status.result, status.progress and status.progress.done) == (7, 3)
+    assert rows.read_steps(event) == []
 
 
 @pytest.mark.medium

@@ -16,9 +16,11 @@ def imported(name: str) -> Any:
     Use it instead of ``sys.modules``, which also has a module that another thread is still importing. Such a module
     lacks some of its names, and the application cannot have any of its objects yet."""
     module = sys.modules.get(name)
+    if module is None:
+        return None
     try:
         return None if module.__spec__._initializing else module  # type: ignore[union-attr]
-    except AttributeError:  # It is absent, or the import system has not made it.
+    except AttributeError:  # The import system has not made it.
         return module
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from postroom.base.databases.namespaces import add_prefix, has_prefix_sql
 from postroom.base.databases.origin import application_store, log_held_back
+from postroom.base.databases.results_thread import Statement
 from postroom.base.databases.tables import RESULTS
 from postroom.errors import BrokerError
 from postroom.extend import current, setting
@@ -50,15 +51,19 @@ class ApplicationTable(ABC):
             statement = statement.replace(OF_NAMESPACE, f"AND {has_prefix_sql(prefix)}")
         if not prefix:
             return self._execute(statement, values, changes)
-        stored_values = list(values)
-        for position in positions:
-            stored_values[position] = add_prefix(prefix, values[position])
-        result = self._execute(statement, stored_values, changes)
+        result = self._execute(statement, _with_prefix(prefix, statement, values), changes)
         if statement.lstrip().startswith("SELECT queue,"):
             known_queues = [*current().registry.queues, *(values[position] for position in positions)]
             names = {add_prefix(prefix, queue): queue for queue in known_queues}  # A long name is stored shortened.
             return [(names.get(queue, queue.removeprefix(prefix)), *columns) for queue, *columns in result]
         return result
+
+    def change_together(self, changes: Sequence[Statement]) -> list[int]:
+        """Runs statements that name their queues in one transaction, and returns how many rows each has changed."""
+        prefix = self.prefix()
+        return self._execute_together(
+            [(statement, _with_prefix(prefix, statement, values)) for statement, values in changes]
+        )
 
     def prefix(self) -> str:
         """Returns the prefix of this namespace's queues in the database. A worker records its namespace there, and
@@ -101,6 +106,10 @@ class ApplicationTable(ABC):
         """Runs a statement with the stored names of queues, after ``translate_statement``."""
 
     @abstractmethod
+    def _execute_together(self, changes: Sequence[Statement]) -> list[int]:
+        """Does what ``_execute`` does for each of these changes, in one transaction."""
+
+    @abstractmethod
     def _identify_database(self) -> Hashable: ...
 
     @abstractmethod
@@ -122,6 +131,16 @@ def translate_statement(vendor: str, statement: str) -> str:
         statement = statement.replace(_UPDATE_CONFLICTS, "ON DUPLICATE KEY UPDATE")
         statement = re.sub(r"\bexcluded\.(\w+)", r"VALUES(\1)", statement)
     return statement
+
+
+def _with_prefix(prefix: str, statement: str, values: Sequence[Any]) -> Sequence[Any]:
+    """Returns a statement's values with the stored names of queues."""
+    if not prefix:
+        return values
+    stored_values = list(values)
+    for position in _find_queue_positions(statement):
+        stored_values[position] = add_prefix(prefix, values[position])
+    return stored_values
 
 
 @lru_cache(1000)

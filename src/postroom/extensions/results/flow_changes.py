@@ -1,14 +1,16 @@
 """Compares and swaps a flow's own row, together with the statements that belong to that change of its state.
 
-Each change takes one call of ``run_in_order``, whose round trip and commit are shared by concurrent flows.
+Each change takes one commit. On a broker's own table it also takes one round trip, and concurrent flows share both.
 """
 
 import time
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
-from postroom.base.databases.results_thread import Statement
+from postroom.base.databases.results_thread import ResultsThread, Statement
 from postroom.extend import ResultsTable
 
+from .application_table import ApplicationTable
 from .argument_hashes import ARGUMENTS
 from .results import (
     ADD,
@@ -18,11 +20,12 @@ from .results import (
     MAX_RETENTION,
     NO_OUTPUT,
     OWN,
+    READ,
     ROWS_WITHOUT_OUTPUT,
     SET_OWN,
+    WRITE,
     ResultRow,
     decode_row,
-    run_in_order,
 )
 from .states import FlowState
 
@@ -67,12 +70,12 @@ class FlowChange:
 
     def store(self) -> bool:
         """Returns whether the row was written."""
-        (changed_count,) = run_in_order(self._table, [self._swap])
+        (changed_count,) = self._run_in_order([self._swap])
         return bool(changed_count)
 
     def store_and_read(self) -> tuple[bool, list[ResultRow]]:
         """Returns whether the row was written, and the flow's rows after the commit, without its output."""
-        changed_count, rows = run_in_order(self._table, [self._swap], (ROWS_WITHOUT_OUTPUT, self._key))
+        changed_count, rows = self._run_in_order([self._swap], (ROWS_WITHOUT_OUTPUT, self._key))
         return bool(changed_count), [decode_row(columns) for columns in rows]
 
     def store_end(self, hashes: str, tenant: bytes) -> bool:
@@ -82,5 +85,18 @@ class FlowChange:
         changes = [(_SET_ARGUMENTS, (*self._key, now + MAX_RETENTION, hashes, tenant, now)), self._swap]
         if self._state == FlowState.DONE:
             changes.append((_FORGET_STEPS_IF_DONE, (*self._key, *self._key)))
-        _, changed_count, *_ = run_in_order(self._table, changes)
+        _, changed_count, *_ = self._run_in_order(changes)
         return bool(changed_count)
+
+    def _run_in_order(self, changes: Sequence[Statement], read: Statement | None = None) -> list[Any]:
+        """Does what ``ResultsThread.run_in_order`` does, on any table."""
+        table = self._table
+        if isinstance(table, ResultsThread):
+            return table.run_in_order(changes, read)
+        if isinstance(table, ApplicationTable) and len(changes) > 1:
+            outcomes = table.change_together(changes)
+        else:
+            outcomes = [table(statement, values, WRITE) for statement, values in changes]
+        if read is not None:
+            outcomes.append(table(*read, READ))
+        return outcomes

@@ -7,7 +7,7 @@ from typing import Any, Final, Self
 
 from msgspec import Struct, structs
 
-from postroom.base.databases.results_thread import ResultsThread, Statement
+from postroom.base.databases.results_thread import ResultsThread
 from postroom.errors import HOW_TO_GIVE, Unsupported
 from postroom.extend import Broker, ResultsTable, broker, current
 
@@ -229,18 +229,6 @@ def plain_values(values: Sequence[object]) -> tuple[object, ...]:
 def decode_row(columns: Sequence[object]) -> ResultRow:
     step, item, state, source, body, at = columns
     return ResultRow(str(step), int(item), int(state), str(source), bytes(body), float(at))  # type: ignore[call-overload, arg-type]
-
-
-def run_in_order(table: ResultsTable, changes: Sequence[Statement], read: Statement | None = None) -> list[Any]:
-    """Commits the changes and then runs ``read``, and returns the result of each. A broker's own table needs one
-    round trip for that. If one fails, the later ones do not run, and the earlier ones may be committed. They must all
-    be idempotent."""
-    if isinstance(table, ResultsThread):
-        return table.run_in_order(changes, read)
-    outcomes = [table(statement, values, WRITE) for statement, values in changes]
-    if read is not None:
-        outcomes.append(table(*read, READ))
-    return outcomes
 
 
 def fenced(table: ResultsTable, epoch: str) -> ResultsTable:
