@@ -104,6 +104,18 @@ def test_a_queue_grows_at_once_after_an_outage():
     assert backlog.run(4, lambda jobs: 1) == [8, 16, 32, 64]
 
 
+@pytest.mark.parametrize(("application_seconds_per_job", "reaches_ceiling"), [(0.00001, True), (0.01, False)])
+def test_a_flow_is_judged_without_its_waits_for_shared_commits(application_seconds_per_job, reaches_ceiling):
+    rule, now = ConcurrencyLimit(64), 0.0
+    for _ in range(20):
+        jobs = rule.limit
+        now += 0.02 * jobs + 0.001
+        for _ in range(jobs):
+            rule.filled()
+            rule.ended(now, 0.02 * jobs, 1, succeeded=True, application_seconds=application_seconds_per_job * jobs)
+    assert (rule.limit == 64) is reaches_ceiling
+
+
 def test_the_limit_stays_while_the_queue_does_not_use_it():
     rule = ConcurrencyLimit()
     for second in range(1000):
