@@ -35,7 +35,7 @@ BENCHES = {
     "growth": "compares the cost of operations at ten times the jobs, workers and stored jobs, and rates with 0.5.0"
     " (rows: jobs, workers, ready, delayed, dead, kept, history, or costs for these seven; spread, rates; routine)",
     "flows": "compares the steps of flows with plain events and with DBOS Transact"
-    " (rows: steps, fan-out, turns, sleeping)",
+    " (rows: steps, short, fan-out, turns, sleeping)",
     "metrics": "compares the single-event worker of the bench rabbitmq with and without metrics",
     "history": "compares consumers with and without the history, and searches 10 million attempts"
     " (rows: drain, job, details, search, bound)",

@@ -5,6 +5,11 @@ long loop become slower.
 
 The time is from the beginning of the first flow to the end of the last one. All workers are warmed up, and get a few
 seconds of work in turn. A ratio is the median of those within each round.
+
+The row ``short`` has flows of a few steps, as flows a second, in a worker without options. On both sides, commits
+wait for the disk, and the time is from before the first flow is stored until the end of the last one is stored.
+Postroom gets them by ``enqueue_many``. DBOS calls them directly, and runs as many at a time as was quickest in a
+trial.
 """
 
 import os
@@ -20,10 +25,13 @@ from typing import Any
 
 import psycopg
 
+from benchmarks.apps import short_flows
 from benchmarks.apps.drain import singles
 from benchmarks.apps.flows import STEPS, cancelled, paced
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures, Medians, Rounds, rounds
 from postroom import queue_json_publish, queue_json_publish_many
+from postroom.extensions.results.flow_rows import require_flow_rows
+from postroom.extensions.results.states import FlowState
 from testbed.postgres import Postgres
 from testbed.processes import cpu, pss
 from testbed.rabbit import kill_group
@@ -37,6 +45,13 @@ DBOS_FLOWS = {"sequence": 16, "parallel": 3, "async-sequence": 16, "async-parall
 """How many of each kind DBOS runs at once, which is one or two seconds' work. Three parallel flows are enough to
 fill its queue's slots, and its rate does not rise with more of them."""
 TIMES_DBOS = {"sequence": 8, "parallel": 30, "async-sequence": 8, "async-parallel": 30}
+SHORT_FLOWS = {"empty": 2000, "three_steps": 1000, "sleeping": 2000, "three_parallel": 500}
+"""How many of each kind both sides run in a round. They take longer than the sleep, which would otherwise decide."""
+DBOS_TOGETHER = 4, 16, 64
+DBOS_ASLEEP = 500
+"""DBOS has a thread for each sleeping workflow. So many never leave it idle."""
+TRIAL_SHARE = 10
+"""A trial has the flows of a round, divided by this."""
 NARROW, WIDE = 50, 50_000
 FANNED_OUT = 10_000
 """A measurement of a narrow fan-out has enough flows for so many steps."""
@@ -67,6 +82,7 @@ class FlowBench(Bench):
         super().__init__(here, size)
         self._workers: dict[str, subprocess.Popen[bytes]] = {}
         self._dbos: subprocess.Popen[str] | None = None
+        self._dbos_together = {"sleeping": DBOS_ASLEEP}
 
     def flows(self, name: str, flows: int, steps: int = STEPS) -> Figures:
         """A worker of ``benchmarks.apps.flows`` runs so many flows. It keeps running until ``stop_workers``."""
@@ -79,13 +95,8 @@ class FlowBench(Bench):
 
     def dbos_flows(self, name: str, flows: int) -> Figures:
         """DBOS does the same, in a database of its own. It is suspended between its turns, because it polls."""
-        assert isinstance(self.here.server, Postgres)
         if self._dbos is None:
-            self.here.server.create("dbos")
-            url = self.here.server.address("dbos")
-            self._dbos = self.here.talk_to(
-                "-m", "benchmarks.peers.dbos", python=str(PEERS_PYTHON), POSTROOM_BROKER=url
-            )
+            self._dbos = self._start_dbos("dbos")
             for each in DBOS_FLOWS:
                 self.dbos_flows(each, 1)
         self._forget()
@@ -95,6 +106,48 @@ class FlowBench(Bench):
         self._dbos.stdout.readline()
         self._dbos.send_signal(signal.SIGSTOP)
         return figures
+
+    def short_flows(self, name: str, flows: int) -> Figures:
+        """One worker runs all kinds of ``benchmarks.apps.short_flows``. It keeps running until ``stop_workers``."""
+        if "short" not in self._workers:
+            self._workers["short"] = self.here.start("-m", "postroom", "worker", "--app", short_flows.__name__)
+            for each, count in SHORT_FLOWS.items():
+                self.short_flows(each, self.events(count))
+        rows = require_flow_rows(self._broker, name)
+
+        def are_done(ids: list[str]) -> bool:
+            return list(rows.read_states(ids).values()).count(FlowState.DONE) == len(ids)
+
+        began = time.monotonic()
+        ids = short_flows.FLOWS[name].enqueue_many([(number,) for number in range(flows)])
+        # Asking for all flows each time would take much of the machine.
+        if not until(lambda: are_done(ids[-1:]) and are_done(ids), LONGEST, 0.01):
+            raise RuntimeError(f"the flows did not end:\n{self.here.log()[-3000:]}")
+        return {"rate": flows / (time.monotonic() - began)}
+
+    def dbos_short_flows(self, name: str, flows: int) -> Figures:
+        """Also returns how many DBOS has run ``together``."""
+        if name not in self._dbos_together:
+            trial = partial(self._time_dbos, name, max(1, flows // TRIAL_SHARE))
+            trial(max(DBOS_TOGETHER))  # This opens its connections.
+            self._dbos_together[name] = min(DBOS_TOGETHER, key=trial)
+        together = self._dbos_together[name]
+        return {"rate": flows / self._time_dbos(name, flows, together), "together": together}
+
+    def _time_dbos(self, name: str, flows: int, together: int) -> float:
+        if self._dbos is None:
+            self._dbos = self._start_dbos("dbos_short")
+        self._dbos.send_signal(signal.SIGCONT)
+        print(name, flows, together, file=self._dbos.stdin, flush=True)
+        seconds = float(self._dbos.stdout.readline())
+        self._dbos.send_signal(signal.SIGSTOP)
+        return seconds
+
+    def _start_dbos(self, peer: str) -> subprocess.Popen[str]:
+        assert isinstance(self.here.server, Postgres)
+        self.here.server.create(peer)
+        url = self.here.server.address(peer)
+        return self.here.talk_to("-m", f"benchmarks.peers.{peer}", python=str(PEERS_PYTHON), POSTROOM_BROKER=url)
 
     def stop_workers(self) -> None:
         self.here.stop([self._workers.pop(name) for name in list(self._workers)])
@@ -231,6 +284,25 @@ def _judge_steps(result: Result, found: Rounds) -> None:
         result.aim_at_least(f"{kind}parallel_to_sequence", found.ratio(f"{kind}parallel", f"{kind}sequence"), 1)
 
 
+def _short(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
+    measures: dict[str, Callable[[], Figures]] = {}
+    for name, flows in SHORT_FLOWS.items():
+        measures[name] = partial(bench.short_flows, name, bench.events(flows))
+        if PEERS_PYTHON.exists():
+            measures[f"dbos {name}"] = partial(bench.dbos_short_flows, name, bench.events(flows))
+    if PEERS_PYTHON.exists():
+        flows = bench.events(SHORT_FLOWS["three_parallel"])
+        measures["dbos three_gathered"] = partial(bench.dbos_short_flows, "three_gathered", flows)
+    return measures
+
+
+def _judge_short(result: Result, found: Rounds) -> None:
+    if PEERS_PYTHON.exists():
+        for name in SHORT_FLOWS:
+            result.aim_at_least(f"{name}_to_dbos", found.ratio(name, f"dbos {name}"), 5)
+        result.note(three_parallel_to_dbos_gathered=round(found.ratio("three_parallel", "dbos three_gathered"), 3))
+
+
 def _fan_out(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
     """A wide fan-out takes too long for several rounds. The narrow ones run before and after it instead, so that a
     drift in the machine's speed cancels out."""
@@ -278,6 +350,7 @@ def _judge_turns(result: Result, found: Medians) -> None:
 
 ROWS = {
     "steps": (_steps, _judge_steps, 20),
+    "short": (_short, _judge_short, 5),
     "fan-out": (_fan_out, _judge_fan_out, 1),
     "cancel": (_cancel, _judge_cancel, 1),
     "turns": (_turns, _judge_turns, 1),
