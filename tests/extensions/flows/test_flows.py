@@ -484,7 +484,7 @@ def test_what_is_cancelled_or_deleted_is_forgotten(postroom: Room) -> None:
     assert (
         dead.apply_to_dead_letters(
             broker(), ["shop"], lambda letter: letter.id == dropped, SweepAction.DROP, lambda _: None
-        )
+        ).count
         == 1
     )
     assert forgotten(dropped)
