@@ -196,7 +196,7 @@ def test_a_paused_queue_with_a_worker_is_not_removed(project: Project) -> None:
 
 def test_purge_deletes_delayed_jobs(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
-    project.ok("publish", project.invites, TEAM_7, "--delay", "120")
+    project.ok("publish", project.invites, TEAM_7, "--delay", "2m")
     if project.broker.startswith("amqp"):
         assert "scheduled jobs of all queues together: " in project.ok("queues", project.invites)
     assert project.ok("purge_queue", project.invites, "--yes") == f"2 jobs of {project.invites} deleted\n"

@@ -56,7 +56,7 @@ def refund(run: Run, order: int) -> int:
     return plain(run, order) + sell(run, order=order) + sell(run=run, order=order) + len(sell.__name__)
 
 
-@flow(timeout="soon")  # refused
+@flow(timeout=b"soon")  # refused
 def wrong_option(run: Run) -> None: ...
 
 

@@ -32,7 +32,7 @@ async def calls() -> None:
     send_invite.enqueue()  # refused
     send_invite.enqueue("7")  # refused
     send_invite.enqueue(7, langauge="de")  # refused
-    send_invite.with_options(delay="soon")  # refused
+    send_invite.with_options(delay=b"soon")  # refused
     send_invite.with_options(delay=60).enqueue(user_id="7")  # refused
     await export.aenqueue(1, True)  # refused
     await export.with_options(urgent=True).aenqueue(team="1")  # refused
@@ -55,5 +55,5 @@ async def results(event_id: str) -> None:
 
     send_invite.result(7)  # refused
     send_invite.with_options(job_id=7)  # refused
-    send_invite.result(event_id, timeout="soon")  # refused
+    send_invite.result(event_id, timeout=b"soon")  # refused
     export.result(event_id).upper()  # refused

@@ -16,7 +16,7 @@ def export(customer: int) -> str:
     return "export.csv"
 
 
-@assign_queue("letters", keep_results="a day")  # refused
+@assign_queue("letters", keep_results=b"a day")  # refused
 def write_letter(event: str) -> None:
     print(event)
 

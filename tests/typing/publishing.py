@@ -72,10 +72,10 @@ def refused() -> None:
     queue_json_publish(invites)  # refused
     queue_json_publish_many(invites, [guest, Click(1)])  # refused
     queue_json_request(invites, Click(1))  # refused
-    queue_json_request(invites, guest, timeout="3")  # refused
+    queue_json_request(invites, guest, timeout=b"3")  # refused
     queue_json_publish_many(invites, guest)  # refused
     queue_json_publish(7, guest)  # refused
-    queue_json_publish(invites, guest, delay="5")  # refused
+    queue_json_publish(invites, guest, delay=b"5")  # refused
 
 
 async def awaited() -> None:

@@ -49,7 +49,7 @@ class WrongList(BatchWorker[Invite]):
         print(events)
 
 
-@assign_queue(invites, timeout="30")  # refused
+@assign_queue(invites, timeout=b"30")  # refused
 class WrongTimeout(Worker[Invite]):
     def consume(self, event: Invite) -> None:
         print(event)
