@@ -4,6 +4,7 @@ import math
 from typing import Final
 
 from postroom.base.policy import budgets
+from postroom.base.policy.concurrency import SHARED_COMMIT_SECONDS
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import Done, Failed
 
@@ -19,6 +20,14 @@ MIN_AVERAGING_SECONDS: Final = 2.0
 """The shortest time over which the CPU usage is averaged."""
 MEMORY_DECAY_RATE: Final = 0.2
 """How quickly the measured memory is forgotten, relative to the CPU usage."""
+BRIEF_FLOW: Final = 0.1
+"""Seconds up to which a running flow is assumed to be like those that have ended."""
+SHARED_COMMIT_CPU: Final = 0.028
+"""The share of a core that a flow counts for if it does little but wait for shared commits, so that 32 fill a
+process. A few such flows keep a core as busy as many do, and get much less done, because each commit stores less.
+"""
+APPLICATION_WEIGHT: Final = 0.05
+"""The weight of one attempt in the moving average of the time in the application's code."""
 
 
 class JobMeasurements:
@@ -43,6 +52,7 @@ class JobMeasurements:
         """This and the two above are decaying maxima of a ``Usage``."""
         self._freed_memory = 0.0  # by the latest observed job that has ended
         self._longest_run_time = 0.0  # the run time of the oldest running job
+        self._application_seconds: float | None = None  # a moving average of what flows have reported
         self._backlog_at = -math.inf
         self._ended_since_measured = 0
         self._elapsed = 0.0  # this and the next three are decaying sums of a ``Usage``
@@ -87,6 +97,9 @@ class JobMeasurements:
         self.proven_slots = budgets.proven_slots(self.proven_slots, outcome.seconds, held_slots)
         if isinstance(outcome, Done) and outcome.seconds / jobs >= OBSERVATION:
             self.proven_seconds += outcome.seconds
+        if outcome.steps is not None and (seconds := outcome.steps.application_seconds) is not None:
+            average = seconds if self._application_seconds is None else self._application_seconds
+            self._application_seconds = average + APPLICATION_WEIGHT * (seconds - average)
 
     def forget_proof(self) -> None:
         """Discards the evidence that several jobs fit into memory together."""
@@ -119,7 +132,15 @@ class JobMeasurements:
 
     @property
     def cpu_share(self) -> float:
-        """The share of a core that one running job uses."""
+        """The share of a core that one running job uses. For a brief flow, only its own code counts in full."""
+        seconds = self._application_seconds
+        if seconds is None or self._longest_run_time >= BRIEF_FLOW:
+            return self._measured_cpu_share
+        application_share = seconds / (seconds + SHARED_COMMIT_SECONDS)
+        return min(self._measured_cpu_share, max(application_share, SHARED_COMMIT_CPU))
+
+    @property
+    def _measured_cpu_share(self) -> float:
         if self.has_ended and self.run_time < TINY_JOB and not self._is_async:
             return 1.0
         if not self._seconds:
