@@ -41,6 +41,7 @@ _SCALARS: Final[dict[str, type]] = {
 _SCALAR_LISTS: Final = {name: GenericAlias(list, cls) for name, cls in _SCALARS.items()}
 _LATE_SCALARS: Final = {"Path": "pathlib", "PurePath": "pathlib", "SafeString": "django.utils.safestring"}
 """The modules of the scalars that not every process imports."""
+_KEYS_FOR_THE_WHOLE: Final = frozenset({"as", "keys"})
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 _SETS: Final[dict[str, type]] = {"set": set, "frozenset": frozenset}
 
@@ -279,12 +280,20 @@ def _all_parts(sent: list[Any], arriving: list[Any]) -> _Columns | None:
 
 
 def _parts_by_step(sent: list[Any], arriving: list[Any]) -> Mapping[str | int, _Columns]:
+    if _are_sequences_of_one_length(sent, arriving):
+        columns = zip(zip(*sent, strict=True), zip(*arriving, strict=True), strict=True)
+        return {step: (list(sent_parts), list(parts)) for step, (sent_parts, parts) in enumerate(columns)}
     by_step: dict[str | int, _Columns] = defaultdict(lambda: ([], []))
     for paired_parts in map(_paired_parts, sent, arriving, strict=False):
         for step, (sent_part, arriving_part) in paired_parts.items():
             by_step[step][0].append(sent_part)
             by_step[step][1].append(arriving_part)
     return by_step
+
+
+def _are_sequences_of_one_length(sent: list[Any], arriving: list[Any]) -> bool:
+    are_sequences = type(sent[0]) in (list, tuple) and type(arriving[0]) in (list, tuple)
+    return are_sequences and len(set(map(len, chain(sent, arriving)))) == 1
 
 
 def _allows_extras(record: Any) -> bool:
@@ -348,13 +357,8 @@ def restore_types(value: Any, data: Any, note: Any, expected: ExpectedType) -> A
         return restore_types(list(data), data, note, ANYTHING) if is_rebuilt else value
     if isinstance(value, frozendict):
         return frozendict(restore_types(dict(value), data, note, expected))
-    replacements = {}
-    values = list(data.values()) if isinstance(data, dict) else data
-    for step, part in _parts(value).items():
-        if part_note := note.get("*") or note.get(f".{step}"):
-            part_data = _data_at(value, values if isinstance(step, int) else data, step)
-            replacements[step] = restore_types(part, part_data, part_note, _expected_at(value, step, expected))
-    value = with_parts(value, replacements)
+    if note.keys() - _KEYS_FOR_THE_WHOLE:
+        value = _restore_parts(value, data, note, expected)
     if "keys" in note and isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
         keys = restore_types(list(value), list(data), note["keys"], expected.key_list)
         value = dict(zip(keys, value.values(), strict=True))
@@ -366,6 +370,16 @@ def restore_types(value: Any, data: Any, note: Any, expected: ExpectedType) -> A
         with suppress(TypeError):  # The items were objects with fields.
             return _SETS[note["as"]](map(_hashable, value))
     return value
+
+
+def _restore_parts(value: Any, data: Any, note: dict[str, Any], expected: ExpectedType) -> Any:
+    replacements = {}
+    values = list(data.values()) if isinstance(data, dict) else data
+    for step, part in _parts(value).items():
+        if part_note := note.get("*") or note.get(f".{step}"):
+            part_data = _data_at(value, values if isinstance(step, int) else data, step)
+            replacements[step] = restore_types(part, part_data, part_note, _expected_at(value, step, expected))
+    return with_parts(value, replacements)
 
 
 def parts_with_data(value: Any, data: Any, expected: ExpectedType) -> Iterator[tuple[Any, Any, ExpectedType]]:
