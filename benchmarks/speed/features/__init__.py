@@ -17,6 +17,7 @@ import msgspec
 
 from benchmarks.speed.features import (
     calls,
+    changes,
     commands,
     delays,
     deploys,
@@ -53,6 +54,7 @@ ROWS: dict[str, Row] = {
     **history.ROWS,
     **operations.ROWS,
     **deploys.ROWS,
+    **changes.ROWS,
 }
 
 Report = tuple[dict[str, Any], list[Bound], list[Bound]]
