@@ -32,7 +32,7 @@ from postroom.core.runtime.attempt import current_event, current_events
 from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.extensions import Builtin, Extensions
 from postroom.core.runtime.registry import Registry
-from postroom.core.runtime.runtime import Runtime, configure, current, start
+from postroom.core.runtime.runtime import Runtime, configure, current, start_runtime
 from postroom.errors import DeclarationError, StepFailed
 from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
@@ -148,7 +148,9 @@ _DJANGO = Builtin(
     "connections", "postroom.django.connections:FreshConnections", module="postroom.django.project", app=DJANGO
 )
 _APPS = Builtin("apps", "postroom.processors.erasing:AppTables", module="postroom.processors")
-start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO, _APPS), (), [_load_celery])))
+start_runtime(
+    Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO, _APPS), (), [_load_celery]))
+)
 _read_keys_from(lambda: current().configuration.encryption_keys())
 _Route.limit_sender = _LimitPublisher()
 _after_import("sentry_sdk", lambda sdk: import_module("postroom.extensions.sentry_filter").install(sdk))

@@ -217,8 +217,8 @@ lazy from postroom.core.runtime.runtime import (
     setting,
     settings,
     settings_without_broker,
+    start_runtime,
 )
-lazy from postroom.core.runtime.runtime import start as start_runtime
 lazy from postroom.core.runtime.statements import StatementScope, StatementWatch
 lazy from postroom.core.runtime.tenant import (
     current_tenant,

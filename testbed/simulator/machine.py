@@ -69,7 +69,7 @@ class Machine:
         self.database = SimulatedDatabase(self.broker)
         system.replace({connect: {"connect": lambda *_, **__: self.broker}})
         extensions = Extensions(CATALOG, integrations=runtime.current().extensions.integrations)
-        runtime.start(runtime.Runtime(Configuration(), Registry(load_configured), extensions, time.time))
+        runtime.start_runtime(runtime.Runtime(Configuration(), Registry(load_configured), extensions, time.time))
         runtime.current().configuration.use_database(self.database)
 
     def start(self, node: str, module: str, *arguments: str, **environment: str) -> Process:

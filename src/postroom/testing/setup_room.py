@@ -11,7 +11,7 @@ from postroom.base.system.windows import register_at_fork
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
-from postroom.core.runtime.runtime import Runtime, current, start, swap
+from postroom.core.runtime.runtime import Runtime, current, start_runtime, swap
 
 from .room import Room, is_room_open
 from .transaction import ClassTransaction
@@ -57,7 +57,7 @@ def _leave_in_child() -> None:
     runtime = current()
     while isinstance(runtime, _SetupRuntime):
         runtime = runtime.outer
-    start(runtime)
+    start_runtime(runtime)
 
 
 register_at_fork(after_in_child=_leave_in_child)

@@ -214,8 +214,8 @@ class Runtime:
 _current: Runtime
 
 
-def start(runtime: Runtime) -> None:
-    """Sets the first runtime of the process."""
+def start_runtime(runtime: Runtime) -> None:
+    """Sets the runtime of the process, and leaves any previous one connected."""
     global _current
     _current = runtime
 
@@ -223,7 +223,7 @@ def start(runtime: Runtime) -> None:
 def swap(runtime: Runtime) -> Runtime:
     """Replaces the runtime for all threads. Disconnects the previous one, and returns it."""
     previous = _current
-    start(runtime)
+    start_runtime(runtime)
     runtime.configuration.tell_children()
     previous.disconnect()
     return previous
