@@ -97,7 +97,7 @@ def export_obstacle(story: EventStory) -> str:
     if role_of(story.queue) is QueueRole.SIGNALS:
         return "it is a signal to a flow. Export the flow instead"
     if story.is_flow:
-        return "" if story.outcome in (None, Outcome.FAILED) else _HAS_ENDED
+        return _HAS_ENDED if _has_flow_ended(story) else ""
     if _message_in_broker(story) is not None:
         return ""
     if role_of(story.queue) is QueueRole.STEPS:
@@ -105,6 +105,14 @@ def export_obstacle(story: EventStory) -> str:
     if attempt_with_call(story) is None:
         return f"the broker does not show it, and the history has not kept all its arguments ({story.details_advice})"
     return ""
+
+
+def _has_flow_ended(story: EventStory) -> bool:
+    """Returns whether a flow is done or cancelled. If it has caught a step's failure, its last attempt has failed."""
+    if story.outcome is not None:
+        return story.outcome is not Outcome.FAILED
+    is_only_in_history = story.now is not None and story.now.state == HISTORY
+    return is_only_in_history and bool(story.attempts) and story.attempts[-1].ending == "done"
 
 
 def export_job(broker: Broker, story: EventStory) -> ExportedJob:
