@@ -93,7 +93,7 @@ class Project:
         """Runs a command, asserts that it succeeds with an empty stderr, and returns its stdout."""
         result = self.command(*arguments, stdin=stdin)
         assert result.status == 0, result
-        assert result.err == ""
+        assert result.err == "", result.err
         return result.out
 
     def on_terminal(self, *arguments: str, typed: str = "") -> Result:

@@ -253,7 +253,7 @@ def test_a_second_processor_is_reported_at_the_applications_line():
 
 
 def test_publishing_to_a_queue_that_has_not_moved_names_the_cure(postroom):
-    with pytest.raises(UnknownQueue, match=r'declare it with Queue\("notify_tornado"\)'):
+    with pytest.raises(UnknownQueue, match=r'or else Queue\("notify_tornado"\)'):
         queue_json_publish("notify_tornado", {})
     Queue("notify_tornado")
     queue_json_publish("notify_tornado", {})

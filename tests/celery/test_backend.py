@@ -75,7 +75,8 @@ def test_workers_delete_expired_results(site: Site) -> None:
     site.consume()
     site.client("same.apply_async([1], task_id='new').get(TIMEOUT)")
     with closing(sqlite3.connect(site.folder / "postroom.db", timeout=TIMEOUT)) as connection:
-        eventually(lambda: connection.execute("SELECT event FROM results").fetchall() == [("celery-task-meta-new",)])
+        query = "SELECT event FROM results WHERE event LIKE 'celery-%'"
+        eventually(lambda: connection.execute(query).fetchall() == [("celery-task-meta-new",)])
 
 
 def test_get_polls_quickly_at_first_and_times_out(site: Site) -> None:

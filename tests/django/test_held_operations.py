@@ -14,7 +14,8 @@ RELAY = """
 from concurrent.futures import ThreadPoolExecutor
 from postroom.core.relay.until_empty import drain_outboxes
 def relay():
-    assert ThreadPoolExecutor().submit(drain_outboxes, ["invites"]).result() == ""
+    problem = ThreadPoolExecutor().submit(drain_outboxes, ["invites"]).result()
+    assert not problem, problem
 """
 
 LONG_AGO = """

@@ -162,7 +162,9 @@ def test_a_maintenance_window(bank: Bank) -> None:
     assert result.status == 1
     assert "has ready jobs; to resume: postroom resume --all" in result.err
     assert bank.started("quick") == []
-    assert f"{bank.queue('ordered')} is still paused" in project.ok("resume", "--all")
+    result = project.command("resume", "--all")
+    assert (result.status, result.err) == (0, "No worker is running, so no job starts until you start one.\n")
+    assert f"{bank.queue('ordered')} is still paused" in result.out
     assert bank.paused() == {"ordered"}
     with bank.worker() as worker:
         eventually(lambda: bank.started("quick") == [0], worker)

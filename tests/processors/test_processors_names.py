@@ -143,11 +143,9 @@ def _rows(database: sqlite3.Connection) -> set[str]:
     return {line for line in database.iterdump() if "sqlite_sequence" not in line}
 
 
-NEWER = (
-    "[<class 'postroom.django.models.Result'>, <class 'postroom.processors.push.models.Login'>, "
-    "<class 'postroom.processors.push.models.InFlight'>]"
-)
-"""The models that the first release did not have. Their tables are empty."""
+NEWER = "[<class 'postroom.processors.push.models.Login'>, <class 'postroom.processors.push.models.InFlight'>]"
+"""The models that the first release did not have, except ``Result``, in which ``migrate`` records the origin. Their
+tables are empty."""
 UNMANAGED = """
 from django.db import models
 

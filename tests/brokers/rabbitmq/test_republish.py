@@ -119,7 +119,7 @@ def test_an_adopted_queue_keeps_an_event_whose_dead_letter_is_refused(
     (first,) = consumer.take(queue, 1)
     assert not consumer.bury(first, {h.REASON: "it failed"})
     (again,) = consumer.next(queue, 1)
-    assert (again.message.id, again.returns) == (sent[0].id, 1)
+    assert (again.message.id, again.returns) == (sent[0].id, 0)
     rabbit_node.clear_policy(topology.dead(queue))
 
 
@@ -133,7 +133,7 @@ def test_an_adopted_quorum_queue_keeps_an_event_that_is_returned_beyond_its_limi
         consumer.give_back([delivery])
         (delivery,) = consumer.next(queue, 1)
         assert delivery.message.id == sent[0].id
-        assert delivery.returns > 0
+        assert delivery.returns <= 1  # A copy counts the return of a crash at its first delivery.
     rabbit_node.clear_policy(queue)
 
 

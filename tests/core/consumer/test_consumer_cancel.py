@@ -136,8 +136,10 @@ def test_a_running_batch_cannot_be_cancelled(simulated: SimulatedStage) -> None:
 
 def test_a_cancelled_job_that_ends_after_its_hard_limit_is_not_logged_as_killed(simulated: SimulatedStage) -> None:
     # The first event gets the main thread, where a signal would interrupt its wait.
-    _, late = simulated.publish("threads", {"do": "wait", "seconds": 25}, {"do": "wait", "seconds": 15})
+    simulated.publish("threads", {"do": "wait", "seconds": 25})
     simulated.consumer("--queue", "threads", "--kill-after", "1")
+    simulated.until(lambda: simulated.ns("begin"))
+    (late,) = simulated.publish("threads", {"do": "wait", "seconds": 15})
     simulated.until(lambda: len(simulated.ns("begin")) == 2)
     assert simulated.broker.cancel("threads", late, running=True)
     simulated.until(lambda: f"{late} dropped" in simulated.log())
