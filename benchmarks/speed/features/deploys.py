@@ -1,15 +1,12 @@
 """``postroom check deploy`` on much stored work, while a worker runs."""
 
 import json
-import os
-import subprocess
 import sys
 import time
 from datetime import UTC, datetime
 
 from benchmarks.speed.features.trial import Row, Trial
 from testbed.result import progress
-from testbed.scene import ROOT
 
 APP = "benchmarks.apps.features.deploys"
 CALLS = 100_000
@@ -17,6 +14,14 @@ FLOWS = 10_000
 MAX_SECONDS = 60
 MAX_GROWTH = 30
 """Megabytes by which the check's memory may exceed that of a check with nothing to read."""
+
+PRINT_PEAK_MEMORY = """
+import resource, subprocess, sys
+
+subprocess.run(sys.argv[1:], check=True)
+print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)
+"""
+"""Starts the check from a small process, because Linux counts the parent's memory into a child's peak."""
 
 
 def check_deploy(trial: Trial) -> None:
@@ -43,13 +48,9 @@ def _run_check(trial: Trial) -> tuple[float, float, dict[str, int]]:
     """Returns the seconds, the peak memory in megabytes, and the counts of the work that was checked."""
     command = [sys.executable, "-m", "postroom", "check", "deploy", "--json", "--app", APP]
     began = time.monotonic()
-    with subprocess.Popen(command, cwd=ROOT, env=trial.here.environment(), stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        output = process.stdout.read()
-        _, status, usage = os.wait4(process.pid, 0)
-    if status != 0:
-        raise RuntimeError(f"postroom check deploy is not OK: {output.decode():.3000}")
-    return time.monotonic() - began, usage.ru_maxrss / 1024, json.loads(output)["checked"]
+    output = trial.python("-c", PRINT_PEAK_MEMORY, *command)
+    report, kilobytes = output.splitlines()
+    return time.monotonic() - began, int(kilobytes) / 1024, json.loads(report)["checked"]
 
 
 ROWS = {"check-deploy": Row(check_deploy, brokers=("sqlite", "postgresql"), deadline=600.0)}
