@@ -77,6 +77,19 @@ FEATURE_OPTIONS = {
     "`unique_by`": "unique-by",
     "`keep_results`": "keep-results",
     "`once`, with SQLAlchemy": "once",
+    "a job that fails and becomes a dead letter": "dead-letter",
+    "a job that fails once, and then succeeds": "retry",
+    "a job that enqueues another, with that one's run": "job-enqueues",
+    "the same with `aenqueue`": "job-aenqueues",
+    "one line of output, with `keep_results`": "output",
+    "an argument of 100 KB": "large-argument",
+}
+
+SHORT_FLOWS = {
+    "empty": "empty flows",
+    "three_steps": "flows of three steps",
+    "sleeping": "flows with a sleep",
+    "three_parallel": "flows of three parallel steps",
 }
 
 COLUMNS = {
@@ -191,6 +204,11 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "steps, in parallel": ("steps/parallel/rate", PER_SECOND),
         "DBOS Transact: steps, one after the other": ("steps/dbos sequence/rate", PER_SECOND),
         "DBOS Transact: steps, in parallel": ("steps/dbos parallel/rate", PER_SECOND),
+        **{
+            f"{label}{flows}": (f"short/{contender}{name}/rate", PER_SECOND)
+            for name, flows in SHORT_FLOWS.items()
+            for label, contender in (("", ""), ("DBOS Transact: ", "dbos "))
+        },
     },
     "saas": {
         "an idle worker with 100,000 schedules: share of a core": ("percent_with_schedules", "{:.1f} %"),
