@@ -5,11 +5,12 @@ such a value must be refused before it is encoded, compared or hashed.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
+from datetime import date, datetime
 from functools import lru_cache
 from gc import get_referents
 from itertools import compress
-from operator import length_hint, methodcaller
+from operator import attrgetter, length_hint, methodcaller
 from types import NoneType
 from typing import Any, Final
 
@@ -28,7 +29,7 @@ TOO_REPETITIVE: Final = (
 
 _NUMBERS: Final = frozenset({int, float, bool, NoneType})
 _PLAIN_CONTAINERS: Final = frozenset({dict, list, tuple})
-_PLAIN: Final = _NUMBERS | _PLAIN_CONTAINERS | {str}
+_PLAIN: Final = _NUMBERS | _PLAIN_CONTAINERS | {str, date, datetime}
 _QUICK_SIZE: Final = 2**22
 _LEVEL_SIZE: Final = 2**12
 """The quick walk gives up at this total size, to which each level of nesting adds so much beside its parts."""
@@ -44,21 +45,56 @@ def is_too_repetitive(value: Any) -> bool:
 
 
 def _is_surely_small(value: Any) -> bool:
-    """Returns True for plain data that is small with all its repetitions. It reads one level of nesting at a
-    time, and runs no Python code for each part."""
+    """Returns True for plain data and records that are small with all their repetitions. It reads one level of
+    nesting at a time, and runs no Python code for each part."""
     if type(value) not in _PLAIN_CONTAINERS:
         return type(value) in _NUMBERS
     room, parts = _QUICK_SIZE - len(value), get_referents(value)
     while parts:
-        if other_classes := set(map(type, parts)) - _PLAIN:
-            if any(map(_reader_of, other_classes)):
-                return False
-            parts = list(compress(parts, map(_PLAIN.__contains__, map(type, parts))))
+        fields: list[Any] = []
+        classes = set(map(type, parts))
+        if other_classes := classes - _PLAIN:
+            for cls in filter(_reader_of, other_classes):
+                fields_of_class = _fields_of_all(_select(parts, classes, {cls}), room)
+                if fields_of_class is None:
+                    return False
+                fields += fields_of_class
+                room -= len(fields_of_class)
+            parts = _select(parts, classes, _PLAIN)
         room -= sum(map(length_hint, parts)) + _LEVEL_SIZE
         if room < 0:
             return False
         parts = get_referents(*parts)
+        parts += fields
     return True
+
+
+def _select(parts: list[Any], classes: Set[type], wanted: Set[type]) -> list[Any]:
+    """Returns the parts that have a ``wanted`` class. ``classes`` are those of all parts."""
+    if classes <= wanted:
+        return parts
+    if classes.isdisjoint(wanted):
+        return []
+    return list(compress(parts, map(wanted.__contains__, map(type, parts))))
+
+
+def _fields_of_all(instances: list[Any], room: int) -> list[Any] | None:
+    """Returns the fields of records of one class. Returns None if they are no records, if a field has no value, or
+    if there are more fields than ``room``."""
+    cls: Any = type(instances[0])
+    read_parts = _reader_of(cls)
+    if read_parts is _fields_of_model:
+        return [*map(vars, instances), *map(attrgetter("model_extra"), instances)]
+    names = attributes_of(instances[0])
+    if read_parts is not _fields_of_record or len(names) * len(instances) > room:
+        return None
+    fields: list[Any] = []
+    try:
+        for name in names:
+            fields += map(attrgetter(name), instances)
+    except AttributeError:
+        return None
+    return fields
 
 
 def repeated_bytes(value: Any) -> int:
