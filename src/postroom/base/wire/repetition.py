@@ -27,9 +27,9 @@ TOO_REPETITIVE: Final = (
     "pass that part once, or a reference to it"
 )
 
-_NUMBERS: Final = frozenset({int, float, bool, NoneType})
-_PLAIN_CONTAINERS: Final = frozenset({dict, list, tuple})
-_PLAIN: Final = _NUMBERS | _PLAIN_CONTAINERS | {str, date, datetime}
+_NUMBERS: Final[frozenset[type]] = frozenset({int, float, bool, NoneType})
+_PLAIN_CONTAINERS: Final[frozenset[type]] = frozenset({dict, list, tuple})
+_PLAIN: Final[frozenset[type]] = _NUMBERS | _PLAIN_CONTAINERS | {str, date, datetime}
 _QUICK_SIZE: Final = 2**22
 _LEVEL_SIZE: Final = 2**12
 """The quick walk gives up at this total size, to which each level of nesting adds so much beside its parts."""
