@@ -41,10 +41,10 @@ _PartsReader = Callable[[Any], Iterable[Any]]
 
 def is_too_repetitive(value: Any) -> bool:
     """Returns whether the repetitions in a value exceed ``MAX_REPEATED_BYTES``."""
-    return not _is_surely_small(value) and repeated_bytes(value) > MAX_REPEATED_BYTES
+    return not is_surely_small(value) and repeated_bytes(value) > MAX_REPEATED_BYTES
 
 
-def _is_surely_small(value: Any) -> bool:
+def is_surely_small(value: Any) -> bool:
     """Returns True for plain data and records that are small with all their repetitions. It reads one level of
     nesting at a time, and runs no Python code for each part."""
     if type(value) not in _PLAIN_CONTAINERS:
@@ -64,8 +64,7 @@ def _is_surely_small(value: Any) -> bool:
         room -= sum(map(length_hint, parts)) + _LEVEL_SIZE
         if room < 0:
             return False
-        parts = get_referents(*parts)
-        parts += fields
+        parts = fields if classes.isdisjoint(_PLAIN_CONTAINERS) else get_referents(*parts) + fields
     return True
 
 

@@ -88,7 +88,7 @@ def note_types(sent: Any, arriving: Any, expected: ExpectedType, *, is_call: boo
 def _note(sent: list[Any], arriving: list[Any], expected: ExpectedType, context: _Context) -> Any:
     """Returns the one note that fits all these parts. Raises _NotAlike."""
     may_be_builtin = is_builtin(sent[0])
-    if may_be_builtin and is_same_builtin(sent, arriving):
+    if may_be_builtin and (_are_same_texts(sent, arriving) or is_same_builtin(sent, arriving)):
         return None
     if (expected.is_open and not context.is_call) or (may_be_builtin and is_unchanged(sent, arriving)):
         context.findings.add(False)
@@ -105,6 +105,11 @@ def _note(sent: list[Any], arriving: list[Any], expected: ExpectedType, context:
         else:
             notes.append(_note_containers(*columns, expected, context))
     return _common(notes)
+
+
+def _are_same_texts(sent: list[Any], arriving: list[Any]) -> bool:
+    """It takes a third of the time that ``is_same_builtin`` needs for them."""
+    return type(sent[0]) is str and {*map(type, sent), *map(type, arriving)} == {str} and sent == arriving
 
 
 def _split_by_class(sent: list[Any], arriving: list[Any]) -> list[_Columns]:
@@ -223,16 +228,18 @@ def _shared_fields(sent: list[Any], arriving: list[Any]) -> dict[str, _Columns] 
     getters = {name: getter(name) for name in _parts(arriving[0])}
     try:
         return {name: (list(map(get, sent)), list(map(get, arriving))) for name, get in getters.items()}
-    except AttributeError:  # A field may have no value.
+    except AttributeError, KeyError:  # A field may have no value, and a key may arrive as another.
         return None
 
 
 def _are_rows(sent: list[Any], arriving: list[Any]) -> bool:
-    """Returns whether dicts have the same keys, which are text and too few to share a note."""
+    """Returns whether dicts have the same keys, which are text and too few to share a note, and arrive with as
+    many."""
     if len(sent[0]) > max(len(sent), MAX_LISTED_PARTS):
         return False
     keys = list(chain.from_iterable(sent))
-    return set(map(type, keys)) == {str} and keys == list(sent[0]) * len(sent) == list(chain.from_iterable(arriving))
+    have_same_keys = set(map(type, keys)) == {str} and keys == list(sent[0]) * len(sent)
+    return have_same_keys and list(sent[0]) == list(arriving[0]) and sum(map(len, arriving)) == len(keys)
 
 
 def _have_same_steps(sent: list[Any], arriving: list[Any], restored_class: type) -> bool:
