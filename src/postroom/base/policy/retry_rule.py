@@ -40,9 +40,10 @@ class RetryRule(Struct, frozen=True):
     def __post_init__(self) -> None:
         if isinstance(self.backoff, list | tuple):
             structs.force_setattr(self, "backoff", tuple(map(_seconds_if_valid, self.backoff)))
-        else:
+        elif self.backoff is not None:
             structs.force_setattr(self, "backoff", _seconds_if_valid(self.backoff))
-        structs.force_setattr(self, "retry_for", _seconds_if_valid(self.retry_for))
+        if self.retry_for is not None:
+            structs.force_setattr(self, "retry_for", _seconds_if_valid(self.retry_for))
 
     def with_defaults(self, defaults: RetryRule) -> RetryRule:
         """Returns the rule with the options of ``defaults`` that it lacks. If it has ``retry_for``, it does not take

@@ -27,7 +27,7 @@ def is_own_package(package: str) -> bool:
     module = sys.modules.get(package)
     if module is None or package in IN_EVERY_PROJECT:
         return False
-    return package in current().registry.handler_packages() or is_own_module(module)
+    return is_own_module(module) or package in current().registry.handler_packages()
 
 
 def source_folders(base_dir: str) -> list[str]:

@@ -8,7 +8,13 @@ from typing import Any, Final
 
 import msgspec
 
-from postroom.base.wire.repetition import MAX_REPEATED_BYTES, TOO_REPETITIVE, is_too_repetitive, repeated_bytes
+from postroom.base.wire.repetition import (
+    MAX_REPEATED_BYTES,
+    TOO_REPETITIVE,
+    is_surely_small,
+    is_too_repetitive,
+    repeated_bytes,
+)
 from postroom.errors import WrongPayload
 
 from . import old_data
@@ -211,5 +217,7 @@ class StepCall:
 
 
 def _are_items_too_repetitive(items: list[Any]) -> bool:
+    if is_surely_small(items):
+        return False
     repeated = repeated_bytes(items)
     return repeated > MAX_REPEATED_BYTES and (repeated > MAX_SHARED_BYTES or any(map(is_too_repetitive, items)))
