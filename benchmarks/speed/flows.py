@@ -9,7 +9,7 @@ seconds of work in turn. A ratio is the median of those within each round.
 The row ``short`` has flows of a few steps, as flows a second, in a worker without options. On both sides, commits
 wait for the disk, and the time is from before the first flow is stored until the end of the last one is stored.
 Postroom gets them by ``enqueue_many``. DBOS calls them directly, and runs as many at a time as was quickest in a
-trial.
+trial. The measures named ``bare`` show the limit: plain jobs that make only a flow's commits and deliveries.
 """
 
 import os
@@ -25,7 +25,7 @@ from typing import Any
 
 import psycopg
 
-from benchmarks.apps import short_flows
+from benchmarks.apps import bare_flows, short_flows
 from benchmarks.apps.drain import singles
 from benchmarks.apps.flows import STEPS, cancelled, paced
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures, Medians, Rounds, rounds
@@ -123,6 +123,19 @@ class FlowBench(Bench):
         # Asking for all flows each time would take much of the machine.
         if not until(lambda: are_done(ids[-1:]) and are_done(ids), LONGEST, 0.01):
             raise RuntimeError(f"the flows did not end:\n{self.here.log()[-3000:]}")
+        return {"rate": flows / (time.monotonic() - began)}
+
+    def bare_flows(self, name: str, flows: int) -> Figures:
+        """Does the same with the jobs of ``benchmarks.apps.bare_flows``."""
+        if "bare" not in self._workers:
+            self._workers["bare"] = self.here.start("-m", "postroom", "worker", "--app", bare_flows.__name__)
+            for each, count in SHORT_FLOWS.items():
+                self.bare_flows(each, self.events(count))
+        self._forget()
+        began = time.monotonic()
+        bare_flows.JOBS[name].enqueue_many([(number,) for number in range(flows)])
+        if not until(lambda: len(self.here.effects("ended")) >= flows, LONGEST, 0.01):
+            raise RuntimeError(f"the jobs did not end:\n{self.here.log()[-3000:]}")
         return {"rate": flows / (time.monotonic() - began)}
 
     def dbos_short_flows(self, name: str, flows: int) -> Figures:
@@ -290,6 +303,7 @@ def _short(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
         measures[name] = partial(bench.short_flows, name, bench.events(flows))
         if PEERS_PYTHON.exists():
             measures[f"dbos {name}"] = partial(bench.dbos_short_flows, name, bench.events(flows))
+            measures[f"bare {name}"] = partial(bench.bare_flows, name, bench.events(flows))
     if PEERS_PYTHON.exists():
         flows = bench.events(SHORT_FLOWS["three_parallel"])
         measures["dbos three_gathered"] = partial(bench.dbos_short_flows, "three_gathered", flows)
@@ -300,6 +314,7 @@ def _judge_short(result: Result, found: Rounds) -> None:
     if PEERS_PYTHON.exists():
         for name in SHORT_FLOWS:
             result.aim_at_least(f"{name}_to_dbos", found.ratio(name, f"dbos {name}"), 5)
+            result.note(**{f"bare_{name}_to_dbos": round(found.ratio(f"bare {name}", f"dbos {name}"), 3)})
         result.note(three_parallel_to_dbos_gathered=round(found.ratio("three_parallel", "dbos three_gathered"), 3))
 
 
