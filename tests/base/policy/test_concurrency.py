@@ -34,7 +34,11 @@ class Backlog:
 
 
 def test_the_limit_doubles_while_jobs_are_as_quick_as_before():
-    assert Backlog().run(7, lambda jobs: 1) == [8, 16, 32, 64, 128, 256, 256]
+    assert Backlog(64).run(5, lambda jobs: 1) == [8, 16, 32, 64, 64]
+
+
+def test_the_limit_grows_fourfold_under_a_raised_ceiling():
+    assert Backlog(256).run(5, lambda jobs: 1) == [8, 32, 128, 256, 256]
 
 
 @pytest.mark.parametrize("has_grown", [False, True])
@@ -59,11 +63,12 @@ def test_the_limit_never_passes_the_ceiling(ceiling, limits):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("capacity", range(8, 64))
-def test_a_service_that_refuses_calls_is_rarely_overfilled(capacity):
-    backlog = Backlog(64)
+@pytest.mark.parametrize(("ceiling", "growth"), [(64, 2), (256, 4)])
+def test_a_service_that_refuses_calls_is_rarely_overfilled(capacity, ceiling, growth):
+    backlog = Backlog(ceiling)
     limits = backlog.run(280, lambda jobs: 1, successes=lambda jobs: capacity)
     assert sum(limit > capacity for limit in limits) < 0.1 * len(limits)
-    assert min(limits[10:]) >= capacity / 2
+    assert min(limits[10:]) >= capacity / growth
 
 
 @pytest.mark.parametrize("stray_failures", [1, 2, 3])
@@ -83,7 +88,7 @@ def test_a_crash_does_not_repeat_a_step_that_was_undone():
 
 
 def test_a_step_that_brings_failures_is_undone_for_a_minute():
-    backlog = Backlog()
+    backlog = Backlog(64)
     assert backlog.run(60, lambda jobs: 1, successes=lambda jobs: 24) == [8, 16, 32] + [16] * 57
     assert backlog.rule.bottleneck is Bottleneck.NEW_FAILURES
     assert backlog.run(5, lambda jobs: 1)[-2:] == [20, 25]
@@ -254,11 +259,11 @@ def test_the_cuts_stay_if_a_partner_has_lost_capacity(capacity):
     assert max(limits[3:]) <= 2 * max(8, capacity)
 
 
-def late_load(seed, *, workers, scatter, capacity=math.inf, slowdown=1, since=15):
+def late_load(seed, *, workers, scatter, capacity=math.inf, slowdown=1, since=15, ceiling=64):
     """Lets workers call one partner for 90 seconds, and returns the mean number of calls in the last 30. A call takes
     about a second. From ``since`` on, it takes ``slowdown`` times as long, and longer still beyond ``capacity``."""
     random = Random(seed)
-    rules = [ConcurrencyLimit() for _ in range(workers)]
+    rules = [ConcurrencyLimit(ceiling) for _ in range(workers)]
     running = [0] * workers
     endings = sorted((random.random(), worker, 0.0) for worker in range(workers))
     call_seconds = 0.0
@@ -293,4 +298,13 @@ def test_workers_keep_their_slots_if_their_partner_is_merely_slower(workers, sca
 @pytest.mark.parametrize(("workers", "capacity"), [(1, 12), (3, 32), (4, 40), (8, 100)])
 def test_workers_spare_an_overloaded_partner_that_they_share(workers, capacity, since, scatter):
     loads = [late_load(seed, workers=workers, scatter=scatter, capacity=capacity, since=since) for seed in range(5)]
+    assert statistics.median(loads) <= 2.5 * capacity
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("scatter", [0.05, 0.7])
+@pytest.mark.parametrize(("workers", "capacity"), [(1, 12), (3, 32), (4, 40), (8, 100)])
+def test_workers_spare_an_overloaded_partner_under_a_raised_ceiling(workers, capacity, scatter):
+    partner = {"scatter": scatter, "capacity": capacity, "since": 0}
+    loads = [late_load(seed, workers=workers, ceiling=256, **partner) for seed in range(5)]
     assert statistics.median(loads) <= 2.5 * capacity

@@ -69,6 +69,9 @@ FIRST_JOB_SECONDS: Final = 60.0
 UNPROVEN_MEMORY: Final = 500_000_000
 """The bytes that must be free for each job beyond those that its queue's earlier jobs vouch for."""
 PROOF_SECONDS: Final = 1.0
+PROOF_FACTOR: Final = 4
+"""When a queue's running jobs have ended, the memory of so many times as many counts as known."""
+SLOTS_PER_PROOF: Final = PROOF_FACTOR - 1
 
 CONNECTION_SHARES: Final = BudgetLimits(0.6, 0.66, 0.7, 0.75)
 """The shares of a server's connections that may be in use, including those of all other clients."""
@@ -253,9 +256,10 @@ def fixed_limits(jobs: int) -> BudgetLimits:
 def proven_slots(previous_slots: float, seconds: float, running: int) -> float:
     """Returns for how many slots a queue's memory counts as known, after one of its ``running`` jobs has ended.
 
-    A job of ``PROOF_SECONDS`` proves one slot, and a quicker one a part of it, because it may have returned early.
-    Jobs that ran one after the other prove no more than ``BASE`` slots."""
-    return min(previous_slots + min(1.0, seconds / PROOF_SECONDS), max(BASE, 2 * running))
+    A job of ``PROOF_SECONDS`` proves ``SLOTS_PER_PROOF`` slots, and a quicker one a part of them, because it may have
+    returned early. Jobs that ran one after the other prove no more than ``BASE`` slots."""
+    new_slots = SLOTS_PER_PROOF * min(1.0, seconds / PROOF_SECONDS)
+    return min(previous_slots + new_slots, max(BASE, PROOF_FACTOR * running))
 
 
 def slots_of_small_jobs(proven_seconds: float, observed: int) -> int:
