@@ -301,6 +301,22 @@ def test_a_large_job_gets_its_turn_among_many_small_ones(simulated):
     assert simulated.ns().count(KINDS[0]) == 2
 
 
+@pytest.mark.medium
+def test_a_job_keeps_the_room_that_it_has_waited_for_until_a_process_is_ready(simulated):
+    start(simulated, "--memory", "1GB", app=MANY)
+    large = {"computes": 0.5, "memory": 500_000_000}
+    simulated.publish(KINDS[0], large, large)
+    simulated.until(lambda: len(simulated.ns()) == 2)
+    time.sleep(1)
+    for number, kind in enumerate(KINDS[1:15]):
+        simulated.publish(kind, *[{"waits": 0.5 + number / 30, "memory": 80_000_000}] * 40)
+    time.sleep(20)
+    began = time.monotonic()
+    simulated.publish(KINDS[0], large)
+    simulated.until(lambda: simulated.ns("begin").count(KINDS[0]) == 3, 60)
+    assert time.monotonic() - began < 3
+
+
 def test_the_reserve_goes_to_short_jobs_and_its_last_slot_to_an_urgent_one(simulated):
     start(simulated, "--connections", "20", app=MANY)
     for kind in KINDS[2:]:

@@ -51,10 +51,10 @@ class ReserveAccess:
         queues, so the next one gets its turn after ``MAX_BOOKING``."""
         for profile in self._profiles.active.values():
             is_waiting = bool(profile.queue.waiting) and not profile.account.held_slots and not profile.is_exempt
-            if not is_waiting or not profile.may_use_reserve or self._has_room_for(profile.queue):
-                profile.account.passed_over_since = math.inf
-            else:
+            if is_waiting and profile.may_use_reserve and self._needs_booking(profile):
                 profile.account.passed_over_since = min(profile.account.passed_over_since, now)
+            else:
+                profile.account.passed_over_since = math.inf
         if self.booked_account is not None:
             if self.booked_account.passed_over_since < self._booked_at and now - self._booked_at < MAX_BOOKING:
                 return
@@ -65,6 +65,10 @@ class ReserveAccess:
             account.book()
             self.booked_account = account
             self._booked_at = now
+
+    def _needs_booking(self, profile: QueueProfile) -> bool:
+        """A queue keeps its booking when it has got room, because its job may still have to wait for a process."""
+        return profile.account is self.booked_account or not self._has_room_for(profile.queue)
 
     def cancel_booking(self) -> None:
         if self.booked_account is not None:
