@@ -82,7 +82,8 @@ class RespondingConsumers(Struct, frozen=True):
 
 
 class BrokerMonitor:
-    """Holds what the pages of this process have read from a broker.
+    """Holds what the pages of this process have read from a broker. Its snapshots also report the
+    ``import_problem``, which says why the application's jobs cannot be imported.
 
     Attributes:
         broker: The broker that is read.
@@ -93,7 +94,7 @@ class BrokerMonitor:
         pause_of_all: Sentences about the pause of all queues, or an empty string.
     """
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, import_problem: Problem | None) -> None:
         self.broker = broker
         self.metrics = MetricsReader(broker)
         self._refresh_interval = REFRESH_INTERVAL if broker.polls_cheaply else REMOTE_REFRESH_INTERVAL
@@ -105,7 +106,7 @@ class BrokerMonitor:
             period: BackgroundCache(CostReader(broker, period).read, COST_REFRESH_INTERVAL, PAGE_TIMEOUT)
             for period in PERIODS.values()
         }
-        self._import_problem: Problem | None = _load_handlers()
+        self._import_problem = import_problem
         self._finder = ProblemFinder(broker)
         self._delayed_counter = DelayedCounter(broker)
         self._finder_lock = threading.Lock()
@@ -197,19 +198,20 @@ _lock = threading.Lock()
 
 
 def get_monitor() -> BrokerMonitor:
-    """Returns this process's ``BrokerMonitor``, which it starts on the first call and replaces if the broker has
-    changed."""
+    """Returns the ``BrokerMonitor`` that all requests of this process share. The first call imports the application's
+    jobs and starts the monitor, and so does the first call after the broker has changed."""
     global _monitor
     broker = extend.broker()
     with _lock:
         if _monitor is None or _monitor.broker is not broker:
             if _monitor is not None:
                 _monitor.metrics.close()
-            _monitor = BrokerMonitor(broker)
+            import_problem = _import_handlers()
+            _monitor = BrokerMonitor(broker, import_problem)
         return _monitor
 
 
-def _load_handlers() -> Problem | None:
+def _import_handlers() -> Problem | None:
     """Imports the handlers, which declare when a queue is too slow. Returns a problem if that fails, because then no
     consumer can start either."""
     try:
