@@ -18,6 +18,7 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore
 from postroom.operate.events import dead
 from postroom.operate.events.interventions import retry_delayed_event
+from postroom.operate.events.query import SearchQuery
 from testbed.waiting import eventually
 from tests import long_runs
 from tests.brokers.conformance.consumer import Consumer
@@ -126,13 +127,13 @@ def test_a_lookup_by_id_reads_no_other_event(meter):
                 assert broker.queues_with(event.id) == ["busy"]
                 assert retry_delayed_event(broker, "busy", event.id) == bool(delay)
                 assert broker.cancel("busy", event.id, False) is CancelOutcome.CANCELLED
-        for move in (dead.requeue_dead_letters, dead.drop_dead_letters):
+        for action in (dead.SweepAction.REQUEUE, dead.SweepAction.DROP):
             (letter,) = events(1)
             broker.add_dead("busy", [letter])
             assert broker.find("busy", letter.id).state is EventState.DEAD
             assert broker.dead_letter("busy", letter.id).id == letter.id
             assert list(dead.find_dead_letters(broker, "busy", [letter.id], print)) == [letter.id]
-            assert move(broker, ["busy"], dead.with_id(letter.id)) == 1
+            assert dead.change_dead_letters(broker, SearchQuery(queues=("busy",)), action, ids=[letter.id]).count == 1
         assert broker.cancel("busy", new_id(), False) is CancelOutcome.TOO_LATE
 
     assert_constant(meter, look_up)

@@ -54,6 +54,19 @@ def test_another_beginning_is_enough(postroom, remind, typed):
     assert delayed_and_dead(remind) == (0, 0)
 
 
+@pytest.mark.parametrize("command", [*COMMANDS, ["job"]], ids=" ".join)
+def test_every_command_refuses_an_ambiguous_beginning_in_the_same_words(postroom, remind, command, capsys):
+    for job_id in ("anna", "anton"):
+        remind.with_options(job_id=job_id).enqueue(False)
+    postroom.drain(raises=False)
+    first, second = (remind.with_options(job_id=job_id, delay=60).enqueue(True) for job_id in ("anna", "anton"))
+    queue = remind.queue.name
+    assert main([*command, queue, "an"]) == 1
+    refusal = f"several jobs begin with 'an', {first!r} of {queue} and {second!r} of {queue} among them"
+    assert refusal in capsys.readouterr().err
+    assert delayed_and_dead(remind) == (2, 2)
+
+
 def test_a_chosen_id_is_not_ambiguous(remind, capsys):
     shorter = remind.with_options(job_id="pr-7").enqueue(True)
     remind.with_options(job_id="pr-70").enqueue(True)

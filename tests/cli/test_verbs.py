@@ -28,6 +28,8 @@ def test_publish_peek_and_queues_tell_the_same(project: Project) -> None:
     assert event["payload"] == {"email": "ada@example.com", "team": 7}
     assert event["attempt"] == 1
     assert event_id in project.ok("peek", project.invites)
+    assert event_id in project.ok("peek", project.invites, "--payload", "ada@example.com")
+    assert "no job with 'eve' is ready" in project.ok("peek", project.invites, "--payload", "eve")
     assert project.figures(project.invites)["ready"] == 1
     assert re.search(rf"{project.invites} +1 ", project.ok("queues", project.invites))
 
@@ -92,7 +94,7 @@ def test_delayed_events_are_taken_back_by_the_beginning_of_their_ids(local: Proj
         local.ok("publish", local.invites, "--job-id", event, "--delay", "60", TEAM_7)
     refused = local.command("cancel", local.invites, "report-")
     assert (refused.status, refused.out) == (1, "")
-    assert "2 delayed jobs begin with report-, report-7 and report-8 among them" in refused.err
+    assert f"several jobs begin with 'report-', 'report-7' of {local.invites} and 'report-8' of" in refused.err
     assert local.ok("cancel", local.invites, "report") == "report is cancelled\n"
     assert local.ok("cancel", local.invites, "report-7") == "report-7 is cancelled\n"
     assert local.ok("cancel", local.invites, "rep") == "report-8 is cancelled\n"
@@ -273,8 +275,8 @@ def test_all_dead_letters_about_a_person_are_found_and_dropped(local: Project) -
     asked = local.on_terminal("dead", "drop", "--payload", "ada@example.com", typed="n\n").out
     assert "2 dead letters with 'ada@example.com' will be deleted permanently" in asked
     assert "must be a whole value" in local.command("dead", "drop", "--payload", "example.com", "--yes").err
-    dropped = local.ok("dead", "drop", "--payload", "ada@example.com", "--yes")
-    assert dropped == "2 dead letters of all queues dropped\n"
+    dropped = local.on_terminal("dead", "drop", "--payload", "ada@example.com", typed="y\n").out
+    assert dropped.endswith("2 dead letters of all queues dropped\n")
     assert [local.figures(queue)["dead"] for queue in (local.invites, local.idle)] == [1, 1]
 
 
@@ -287,7 +289,7 @@ def test_an_id_may_be_shortened_while_it_is_unique(local: Project) -> None:
     several = local.command("dead", "show", local.invites, first[:2])
     assert several.status == 1
     assert "give more of the id" in several.err
-    assert "no dead letter whose id begins with 'zz'" in local.command("dead", "drop", local.invites, "zz").err
+    assert "no dead letter with the id 'zz'" in local.command("dead", "drop", local.invites, "zz").err
     unique = next(first[:n] for n in range(1, 27) if not second.startswith(first[:n]))
     assert first in local.ok("dead", "show", local.invites, unique)
     assert local.ok("dead", "drop", local.invites, unique) == f"1 dead letter of {local.invites} dropped\n"

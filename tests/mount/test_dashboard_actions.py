@@ -36,7 +36,7 @@ class Operator:
     def submit(self, path: str, **fields: str) -> str:
         """Posts the form of a page with its hidden fields, and returns the page that follows."""
         page = self._client.get(f"/queues/{path}")
-        hidden = dict(re.findall(r'<input type="hidden" name="(marks|job|runs_now)" value="(.*?)"', page.text))
+        hidden = dict(re.findall(r'<input type="hidden" name="(marks|job|states)" value="(.*?)"', page.text))
         response = self._client.post(f"/queues/{path}", data=form_of(page, **hidden, **fields), follow_redirects=True)
         return unescape(response.raise_for_status().text)
 
@@ -79,7 +79,7 @@ def test_jobs_are_dropped_retried_cancelled_and_run_now(operator: Operator) -> N
     assert re.findall(r'class="badge (\w+)"', operator.read("search/?q=4711")) == ["dropped"]
     assert 'class="badge dropped"' in operator.read(f"event/pay/?id={dropped}")
 
-    assert "1 job retried." in operator.submit(f"search/retry/?queue=pay&id={retried}")
+    assert "1 job requeued." in operator.submit(f"search/retry/?queue=pay&id={retried}")
     operator.await_text(f"event/pay/?id={retried}", "Attempt 1 after the requeue: succeeded")
 
     assert "1 job cancelled." in operator.submit(f"search/cancel/?queue=remind&id={cancelled}")

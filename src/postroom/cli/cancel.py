@@ -18,7 +18,7 @@ from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.tenant_ids import refuse_without_tenant
-from postroom.operate.events.abbreviations import abbreviates, names_another_event, without_other_tenants
+from postroom.operate.events.abbreviations import resolve_id
 from postroom.operate.events.cancel import cancel_waiting_event
 
 from .app_and_broker import broker_for
@@ -59,43 +59,37 @@ def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], do
             show(f"{safe(given_id)} {done}")
             continue
         try:
-            ids = _abbreviated_ids(broker, args.name, given_id)
-            if not ids:
+            whole_id = _find_delayed_id(broker, args.name, given_id)
+            if whole_id is None:
                 refuse_without_tenant(broker, args.name, given_id)
         except BrokerError:
             raise
         except PostroomError as refusal:
             status = 1
-            note = f". A job without a tenant that has the id {given_id} will not run" if result is None else ""
+            note = f". A job whose whole id is {given_id} will not run" if result is None else ""
             show(safe(f"{refusal}{note}"), file=sys.stderr)
             continue
-        if len(ids) == 1 and act(ids[0]):
-            show(f"{safe(ids[0])} {done}")
+        if whole_id is not None and act(whole_id):
+            show(f"{safe(whole_id)} {done}")
             continue
-        if not ids and result is None:
+        if whole_id is None and result is None:
             show(
                 f"{safe(given_id)} will not run if it still waits in {args.name}. The broker cannot tell whether it "
                 "does"
             )
             continue
         status = 1
-        if len(ids) > 1:
-            examples = f"{safe(ids[0])} and {safe(ids[1])} among them"
-            show(
-                f"{len(ids)} delayed jobs begin with {safe(given_id)}, {examples}: give more of the id",
-                file=sys.stderr,
-            )
-        else:
-            show(f"{safe(given_id)} of {args.name} {failed}", file=sys.stderr)
+        show(f"{safe(given_id)} of {args.name} {failed}", file=sys.stderr)
     return status
 
 
-def _abbreviated_ids(broker: Broker, queue: str, text: str) -> list[str]:
-    """Returns the ids of the delayed events that the text may stand for."""
+def _find_delayed_id(broker: Broker, queue: str, text: str) -> str | None:
+    """Returns the id of the delayed event that the text stands for, or None. Raises what ``resolve_id`` raises."""
     delayed = broker.peek_delayed(queue, MAX_DELAYED + 1)
     if len(delayed) > MAX_DELAYED:
-        return []
-    ids = sorted({message.id for _, message in delayed if abbreviates(text, message.id)})
-    if ids and names_another_event(broker, queue, text, ids[0]):
-        return []
-    return without_other_tenants(text, ids)
+        return None
+    key = resolve_id(broker, text, [(queue, message.id) for _, message in delayed])
+    if key is None:
+        return None
+    _, event_id = key
+    return event_id

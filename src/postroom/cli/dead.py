@@ -5,13 +5,14 @@ texts are usually one group, but codes such as ``status 503`` are usually kept a
 those of a queue, and ``dead show Q ID`` shows one with its payload and traceback.
 
 ``dead requeue Q`` sends dead letters back to their queue and resets their attempt counts, and ``dead drop Q`` deletes
-them. Select them by id (a unique prefix is enough) or with a flag. With ``--error``, ``--payload``, ``--name``,
-``--since`` or ``--until`` you can omit Q to search all queues.
+them. Select them by id (a unique prefix is enough), with ``--all``, or with the filters of ``postroom search``. With
+a filter you can omit Q to search all queues.
 
 If ``requeue`` is interrupted on RabbitMQ, nothing is lost, but up to 500 jobs may be both in their queue and among
 the dead letters.
 """
 
+import math
 import sys
 from typing import Any
 
@@ -32,28 +33,30 @@ from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.letter import Letter
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.inspection import UNLIMITED
+from postroom.errors import PostroomError
+from postroom.operate.events.actions import apply_action, select_events
+from postroom.operate.events.changed_jobs import ChangedJobs
 from postroom.operate.events.dead import (
-    LetterChooser,
-    apply_to_dead_letters,
-    choose_dead_letters,
+    change_dead_letters,
     dead_letter_details,
     find_dead_letters,
     group_dead_letters,
     list_dead_letters,
-    pin_dead_letters,
     queues_with_dead_letters,
 )
 from postroom.operate.events.obstacles import describe_pause_of
-from postroom.operate.events.time_range import TimeRange
+from postroom.operate.events.query import SearchQuery
 
 from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
+from .filters import add_filters, build_query, describe_filters, has_filter
 from .input import confirmed, positive
 from .output import TENANT, ProgressCounter, table
-from .time_options import add_time_range, announce_time_range
 
 
 def add_arguments(parser: Any) -> None:
@@ -66,21 +69,7 @@ def add_arguments(parser: Any) -> None:
     )
     parser.add_argument("name", metavar="Q", nargs="?", help="the queue; without it, all queues")
     parser.add_argument("ids", metavar="ID", nargs="*", help="the ids of dead letters")
-    parser.add_argument("--error", metavar="TEXT", help="dead letters whose reason or last error contains TEXT")
-    parser.add_argument(
-        "--payload",
-        metavar="TEXT",
-        help="dead letters whose payload contains TEXT. An email address must match as a whole, and for drop any "
-        "TEXT must",
-    )
-    parser.add_argument(
-        "--name",
-        dest="event_name",
-        metavar="NAME",
-        help="dead letters with this name, such as a Celery task's; * stands for any text. It combines with --error "
-        "or --payload",
-    )
-    add_time_range(parser, "jobs that died")
+    add_filters(parser, timed_by="died")
     parser.add_argument("--all", action="store_true", help="all dead letters of the queue (requeue, drop)")
     parser.add_argument(
         "-n",
@@ -96,66 +85,51 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     _check_arguments(args)
-    time_range = announce_time_range(args)
+    query = build_query(args, deletes=args.action == "drop")
     broker = broker_for(args, args.name)
-    if args.action == "list":
-        return _list(broker, args, time_range)
     if args.action == "show":
         return _show(broker, args)
-    return _requeue_or_drop(broker, args, time_range)
+    queues = queues_with_dead_letters(broker) if args.name is None else [args.name]
+    query = msgspec.structs.replace(query, queues=tuple(queues), states=(EventState.DEAD,))
+    if args.action != "list":
+        return _requeue_or_drop(broker, args, query)
+    if args.name is None:
+        return _list_groups(broker, args, query)
+    return _list(broker, args, query)
 
 
 def _check_arguments(args: Any) -> None:
-    text_filters = [text for text in (args.error, args.payload) if text is not None]
-    has_time_range = args.since is not None or args.until is not None
-    if has_time_range and args.ids:
-        raise UsageError("--since and --until do not combine with ids: leave out one or the other")
-    has_filter = bool(text_filters) or args.event_name is not None or has_time_range
-    needs_queue = args.action == "show" or args.all or not has_filter
+    is_filtered = has_filter(args)
+    needs_queue = args.action == "show" or args.all or not is_filtered
     if args.name is None and args.action != "list" and needs_queue:
         raise UsageError(
             f"which queue? Write {shell_command(t'postroom dead {args.action} QUEUE')}. "
             "To see the dead letters of all queues, run: postroom dead list"
         )
-    selector_count = bool(args.ids) + bool(args.all) + len(text_filters)
-    if args.event_name is not None and not text_filters:  # With a text, --name only narrows the selection.
-        selector_count += 1
-    if has_time_range and not selector_count:
-        selector_count = 1
-    if args.action == "list" and (args.ids or args.all):
-        raise UsageError("dead list takes no ids: use --error TEXT, --payload TEXT and -n N to list fewer")
-    if args.action == "list" and len(text_filters) > 1:
-        raise UsageError("dead list takes --error TEXT or --payload TEXT, not both")
-    if args.action == "show" and (len(args.ids) != 1 or selector_count > 1):
-        raise UsageError("dead show takes the id of one letter, or its beginning")
-    if args.action in ("requeue", "drop") and selector_count != 1:
+    if args.action == "list":
+        if args.ids or args.all:
+            raise UsageError("dead list takes no ids: use --error TEXT, --payload TEXT and -n N to list fewer")
+    elif args.ids and is_filtered:
+        raise UsageError("filters such as --error and --since do not combine with ids: leave out one or the other")
+    elif args.action == "show":
+        if len(args.ids) != 1 or args.all:
+            raise UsageError("dead show takes the id of one letter, or its beginning")
+    elif not _is_selection_clear(args):
         raise UsageError(
-            f"which letters? Give dead {args.action} exactly one of these: ids, --error TEXT, --payload TEXT or "
-            "--all. You can use --name NAME alone or with a TEXT, and --since and --until alone or with any flag"
+            f"which letters? Give dead {args.action} either ids, or --all, or some of --name, --error and --payload. "
+            "You can use --since and --until alone or with any flag"
         )
 
 
-def _chooser(args: Any, time_range: TimeRange) -> LetterChooser:
-    """Returns the filter that the options describe. Ids are handled separately."""
-    whole = args.action == "drop"
-    return choose_dead_letters(
-        name=args.event_name, error=args.error, payload=args.payload, whole=whole, time_range=time_range
-    )
+def _is_selection_clear(args: Any) -> bool:
+    if args.all:  # It may mean all letters of a period, but not all with some contents.
+        return not (args.ids or args.job_name or args.error or args.payload)
+    return bool(args.ids) or has_filter(args)
 
 
-def _describe_filters(args: Any) -> str:
-    text = args.payload if args.error is None else args.error
-    name = "" if args.event_name is None else f" named {args.event_name!r}"
-    period = " in this period" if args.since or args.until else ""
-    return f"{name}{period}" if text is None else f"{name} with {text!r}{period}"
-
-
-def _list(broker: Broker, args: Any, time_range: TimeRange) -> int:
-    chooser = _chooser(args, time_range)
-    if args.name is None:
-        return _list_groups(broker, args, chooser)
+def _list(broker: Broker, args: Any, query: SearchQuery) -> int:
     with ProgressCounter("dead letters") as progress:
-        letters, total = list_dead_letters(broker, args.name, chooser, args.n, progress)
+        letters, total = list_dead_letters(broker, query, args.n, progress)
     if args.json:
         for letter in letters:
             show(json_line(letter))
@@ -171,15 +145,15 @@ def _list(broker: Broker, args: Any, time_range: TimeRange) -> int:
         for letter in letters
     ]
     text = table(("ID", TENANT, "DIED", "ATTEMPTS", "REASON"), rows, right=(3,), fit=True)
-    show(text or f"{args.name} has no dead letters{_describe_filters(args)}")
+    show(text or f"{args.name} has no dead letters{describe_filters(query)}")
     if total > len(letters):
         show(f"the latest {format_count(len(letters))} of {format_count(total)}; -n N shows more")
     return 0
 
 
-def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
+def _list_groups(broker: Broker, args: Any, query: SearchQuery) -> int:
     with ProgressCounter("dead letters") as progress:
-        groups = group_dead_letters(broker, queues_with_dead_letters(broker), chooser, progress)
+        groups = group_dead_letters(broker, query, progress)
     groups.sort(key=lambda group: (group.queue, -group.count))
     if args.json:
         for group in groups:
@@ -192,7 +166,7 @@ def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
         for group in groups[: args.n]
     ]
     text = table(("QUEUE", "LETTERS", "LATEST", "ITS REASON"), rows, right=(1,), fit=True)
-    show(text or f"there are no dead letters{_describe_filters(args)}")
+    show(text or f"there are no dead letters{describe_filters(query)}")
     if len(groups) > args.n:
         show(f"{format_count(args.n)} of {format_count(len(groups))} errors; -n N shows more")
     return 0
@@ -256,33 +230,40 @@ def _format_letter(message: Message) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _requeue_or_drop(broker: Broker, args: Any, time_range: TimeRange) -> int:
+def _requeue_or_drop(broker: Broker, args: Any, query: SearchQuery) -> int:
     drops = args.action == "drop"
-    action = SweepAction.DROP if drops else SweepAction.REQUEUE
     verb = "dropped" if drops else "requeued"
     scope = args.name or "all queues"
-    queues = queues_with_dead_letters(broker) if args.name is None else [args.name]
-    choose = _chooser(args, time_range)
-    if args.ids:
+    if drops and not args.ids and not args.yes:
+        changed = _drop_if_confirmed(broker, query, scope)
+    else:
         with ProgressCounter("dead letters") as progress:
-            ids = find_dead_letters(broker, args.name, args.ids, progress)
-        choose = choose_dead_letters(ids=ids)
-    elif drops and not args.yes:
-        with ProgressCounter("dead letters") as progress:
-            choose, number = pin_dead_letters(broker, queues, choose, progress)
-        selection = pluralize(number, "dead letter") + (_describe_filters(args) or ", all of them,")
-        if number and not confirmed(f"{scope}: {selection} will be deleted permanently. Drop?", yes=False):
-            show("nothing was dropped", file=sys.stderr)
-            return 1
-    with ProgressCounter("dead letters") as progress:
-        changed = apply_to_dead_letters(broker, queues, choose, action, progress)
-    moved = changed.count
-    description = f"{verb} {changed.describe('dead letter', time_range.describe(scope))}"
+            ids = find_dead_letters(broker, args.name, args.ids, progress).keys() if args.ids else None
+            changed = change_dead_letters(broker, query, SweepAction(args.action), progress, ids=ids)
+    if changed is None:
+        show("nothing was dropped", file=sys.stderr)
+        return 1
+    description = f"{verb} {changed.describe('dead letter', query.time_range.describe(scope))}"
     record(broker, args, args.action, args.name or "", description)
-    show(f"{pluralize(moved, 'dead letter')} of {scope} {verb}")
-    if moved and not drops:
-        for pause in dict.fromkeys(filter(None, (describe_pause_of(broker, queue) for queue in queues))):
+    show(f"{pluralize(changed.count, 'dead letter')} of {scope} {verb}")
+    if changed.count and not drops:
+        for pause in dict.fromkeys(filter(None, (describe_pause_of(broker, queue) for queue in query.queues))):
             show(safe(pause), file=sys.stderr)
-    if not moved and drops and args.payload is not None:
-        show(f"{args.payload!r} must be a whole value of the payload, not a part of one", file=sys.stderr)
+    if not changed.count and drops and query.payload:
+        show(f"{query.payload!r} must be a whole value of the payload, not a part of one", file=sys.stderr)
     return 0
+
+
+def _drop_if_confirmed(broker: Broker, query: SearchQuery, scope: str) -> ChangedJobs | None:
+    """Counts the matching letters, asks the user, and drops exactly those letters. Returns None if the user declines.
+    Raises PostroomError if some letters cannot be read."""
+    selection = select_events(broker, "drop", query, limit=0, seconds=math.inf, max_selected=UNLIMITED)
+    if selection.result.gaps:
+        raise PostroomError(f"nothing was dropped. {' '.join(selection.result.gaps)}")
+    letters = pluralize(selection.total, "dead letter") + (describe_filters(query) or ", all of them,")
+    if selection.total and not confirmed(f"{scope}: {letters} will be deleted permanently. Drop?", yes=False):
+        return None
+    changed = ChangedJobs()
+    for queue, fingerprints in selection.marks.items():
+        changed.add(apply_action(broker, "drop", queue, fingerprints))
+    return changed

@@ -12,6 +12,8 @@ import sys
 import time
 from typing import Any
 
+from msgspec import structs
+
 from postroom.base.formatting import (
     UNKNOWN,
     first_line,
@@ -40,10 +42,10 @@ from postroom.operate.events.words import hit_phase
 from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
+from .filters import add_filters, build_query, has_filter
 from .input import add_seconds, confirmed, positive
 from .keys import show_pause
 from .output import TENANT, table
-from .time_options import add_time_range, announce_time_range
 
 MAX_SELECTED = 1_000_000  # jobs that one command retries, cancels or drops
 MAX_PAYLOAD_LENGTH = 300  # characters
@@ -52,7 +54,7 @@ MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("text", metavar="TEXT", nargs="?", default="", help="what to find; omit it to list jobs")
-    parser.add_argument("--queue", metavar="Q", default="", help="only in this queue, and a flow's parallel steps")
+    parser.add_argument("--queue", metavar="Q", default="", help="only in this queue, and a flow's helper queues")
     parser.add_argument(
         "--state",
         choices=STATE_CHOICES,
@@ -60,12 +62,7 @@ def add_arguments(parser: Any) -> None:
         action="append",
         help="only in this state, such as scheduled, retrying or succeeded; can be repeated",
     )
-    parser.add_argument(
-        "--name",
-        metavar="NAME",
-        default="",
-        help="only jobs with this name; * stands for any text. For a job that has its own queue, use --queue",
-    )
+    add_filters(parser, timed_by="ended, died, started, first failed or were enqueued (by their state)")
     parser.add_argument(
         "--outcome",
         type=word,
@@ -74,7 +71,6 @@ def add_arguments(parser: Any) -> None:
     )
     parser.add_argument("--release", metavar="NAME", default="", help="only finished attempts of this release")
     parser.add_argument("--slowest", action="store_true", help="only finished attempts, the longest first")
-    add_time_range(parser, "jobs that ended, died, started, first failed or were enqueued (by their state)")
     parser.add_argument(
         "-n", metavar="N", type=positive, default=20, help="hits shown per state; %(default)s by default"
     )
@@ -94,28 +90,27 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> int:
     """Prints the matching events, or previews and applies ``--retry``, ``--cancel`` or ``--drop``. Returns exit
     status 1 if the user does not confirm the action."""
-    if args.action and not (args.text.strip() or args.queue or args.name or args.since or args.until):
-        raise UsageError(f"which jobs? --{args.action} needs a TEXT, --queue Q, --name NAME, --since or --until")
+    if args.action and not (args.text.strip() or args.queue or has_filter(args)):
+        raise UsageError(
+            f"which jobs? --{args.action} needs a TEXT, --queue, --name, --error, --payload, --since or --until"
+        )
     if (args.outcome or args.release) and args.state and not history_states(args.state):
         raise UsageError("--outcome and --release find only finished attempts: leave them out, or leave out --state")
     if args.slowest and (args.action or not history_states(args.state or SEARCH_STATES)):
         raise UsageError("--slowest finds only finished attempts: leave it out, or leave out --state and the action")
-    time_range = announce_time_range(args)
-    broker = broker_for(args, args.queue or None)
     states = tuple(args.state or SEARCH_STATES)
     if args.outcome or args.release:
         states = history_states(states)
-    outcome = args.outcome or ""
-    query = SearchQuery(
-        args.text.strip(),
-        args.queue,
-        states,
-        args.name,
-        outcome,
+    query = structs.replace(
+        build_query(args, deletes=args.action in ("cancel", "drop")),
+        text=args.text.strip(),
+        queue=args.queue,
+        states=states,
+        outcome=args.outcome or "",
         release=args.release,
         slowest=args.slowest,
-        time_range=time_range,
     )
+    broker = broker_for(args, args.queue or None)
     if args.action:
         return _preview_and_apply(broker, query, args)
     result = search_events(broker, query, args.n, args.timeout)

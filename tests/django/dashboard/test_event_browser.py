@@ -75,7 +75,7 @@ def test_a_stuck_job_is_watched_and_stopped(stage, dashboard, page):
     page.keyboard.press("Tab")
     page.locator("#code").get_by_text("in wait_at").wait_for()
     page.keyboard.press("Enter")
-    page.get_by_role("link", name="Retry …").wait_for()
+    page.get_by_role("link", name="Requeue …").wait_for()
     assert "it was cancelled after" in stage.reasons("stuck")[job_id]
     assert f"has stopped {job_id} of stuck" in stage.log(dashboard.process)
     check_on_a_phone(page)

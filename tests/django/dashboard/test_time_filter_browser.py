@@ -53,8 +53,8 @@ def stated_range(page):
 @pytest.mark.parametrize(
     ("address", "link", "button"),
     [
-        ("search/", "Retry all", "Retry 2 jobs"),
-        ("dead/", "Retry all", "Retry 2 jobs"),
+        ("search/", "Requeue all", "Requeue 2 jobs"),
+        ("dead/", "Requeue all", "Requeue 2 jobs"),
         ("dead/", "the bank is away", "Requeue all 2"),
     ],
 )
@@ -68,7 +68,7 @@ def test_only_last_nights_failures_are_retried(stage, dashboard, page, address, 
     assert format_time(evening, zone=True) in time_range
     page.get_by_role("link", name=link).click()
     page.get_by_role("button", name=button).click()
-    page.get_by_text(re.compile("2 jobs retried|2 dead letters requeued")).wait_for()
+    page.get_by_text(re.compile("2 jobs requeued|2 dead letters requeued")).wait_for()
     assert ready_ids(stage) == ["last-night-1", "last-night-2"]
     page.get_by_role("link", name="Audit log").click()
     page.get_by_text(f"of plain {time_range}").wait_for()
@@ -81,8 +81,8 @@ def test_a_wrong_time_is_corrected_and_an_age_is_fixed_by_the_preview(stage, das
     page.get_by_role("button", name="Continue").click()
     time_range = stated_range(page)
     stage.until(lambda: format_time(hours_ago(8)) not in time_range)
-    page.get_by_role("button", name="Retry 1 job").click()
-    page.get_by_text("1 job retried").wait_for()
+    page.get_by_role("button", name="Requeue 1 job").click()
+    page.get_by_text("1 job requeued").wait_for()
     assert stated_range(page) == time_range
     assert ready_ids(stage) == ["last-night-2"]
 

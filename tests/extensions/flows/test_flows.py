@@ -481,12 +481,7 @@ def test_what_is_cancelled_or_deleted_is_forgotten(postroom: Room) -> None:
     assert forgotten(purged)
     dropped, deleted = (queue_json_publish("shop", "fail") for _ in range(2))
     postroom.drain(raises=False)
-    assert (
-        dead.apply_to_dead_letters(
-            broker(), ["shop"], lambda letter: letter.id == dropped, SweepAction.DROP, lambda _: None
-        ).count
-        == 1
-    )
+    assert dead.drop_dead_letters(broker(), ["shop"], lambda letter: letter.id == dropped) == 1
     assert forgotten(dropped)
     assert purge_dead_letters(broker(), "shop") == 1
     assert forgotten(deleted)

@@ -4,7 +4,7 @@ import pytest
 
 from postroom import flow, notify_flow
 from postroom.core.runtime.runtime import broker
-from postroom.operate.events.dead import choose_dead_letters, drop_dead_letters
+from postroom.operate.events.dead import drop_dead_letters
 from tests.extensions.flows.effects import broken, do, effects, requeue
 
 
@@ -42,7 +42,7 @@ def test_a_child_whose_letter_is_dropped_does_not_start_again(postroom):
     broken.add("ship")
     flow_id = parent.enqueue()
     postroom.drain(raises=False)
-    assert drop_dead_letters(broker(), ["child"], choose_dead_letters()) == 1
+    assert drop_dead_letters(broker(), ["child"], lambda _: True) == 1
     broken.clear()
     requeue("parent")
     postroom.drain(raises=False)

@@ -15,7 +15,7 @@ from postroom.extensions.flows.record import PARKED
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events.cancel import purge_dead_letters
-from postroom.operate.events.dead import choose_dead_letters, drop_dead_letters
+from postroom.operate.events.dead import drop_dead_letters
 from tests.extensions.flows.effects import broken, do, effects, requeue
 
 ID = "customer-7"
@@ -184,7 +184,7 @@ def test_the_copies_of_a_start_cannot_take_the_flow_over_from_each_other(postroo
     "repair",
     [
         lambda: requeue("subscription"),
-        lambda: drop_dead_letters(broker(), ["subscription"], choose_dead_letters()),
+        lambda: drop_dead_letters(broker(), ["subscription"], lambda _: True),
         lambda: purge_dead_letters(broker(), "subscription"),
     ],
     ids=["requeue", "drop", "purge"],

@@ -388,7 +388,7 @@ def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
     assert flows.find_flow(stored, "shop", "order-d") == listed[0]
     assert flows.find_flow(stored, "other", "order-1") is None
     assert flows.find_flow(stored, "shop", "order-4") is None
-    with pytest.raises(PostroomError, match=r"order-\w and order-\w among them"):
+    with pytest.raises(PostroomError, match=r"'order-\w' of shop and 'order-\w' of shop among them"):
         flows.find_flow(stored, "shop", "order-")
     one = inspect_flow(stored, "shop", "order-1")
     assert one is not None

@@ -10,7 +10,7 @@ from postroom.base.text.matching import Value
 from postroom.core.history.attempt import RecordedAttempt, deciding
 from postroom.core.history.store import store_of
 from postroom.operate.events.cancel import cancel_waiting_event, purge_dead_letters, purge_queue
-from postroom.operate.events.dead import drop_dead_letters, requeue_dead_letters, with_id
+from postroom.operate.events.dead import drop_dead_letters, requeue_dead_letters
 from postroom.operate.events.erase import erase_value
 from postroom.operate.events.flows import count_flows, flows_by_state
 from postroom.operate.events.query import SearchQuery
@@ -67,7 +67,7 @@ def test_a_retried_job_is_no_longer_shown_as_dead(stage, app):
 def test_a_job_whose_dead_letter_was_dropped_or_purged_is_dropped(stage, app):
     job_ids = {order: app.pay.enqueue(order) for order in (4712, 4713)}
     work_until_empty(stage)
-    assert drop_dead_letters(stage.broker, ["pay"], with_id(job_ids[4712])) == 1
+    assert drop_dead_letters(stage.broker, ["pay"], lambda letter: letter.id == job_ids[4712]) == 1
     assert (phases(stage, "4712"), phases(stage, "4713")) == (["dropped"], ["dead"])
     assert purge_dead_letters(stage.broker, "pay") == 1
     for order, job_id in job_ids.items():
@@ -84,7 +84,7 @@ def test_the_drop_of_an_old_dead_letter_does_not_hide_a_later_success(stage, app
     (stage.folder / "repaired").touch()
     app.pay.with_options(job_id="invoice").enqueue(4712)
     work_until_empty(stage)
-    assert drop_dead_letters(stage.broker, ["pay"], with_id("invoice")) == 1
+    assert drop_dead_letters(stage.broker, ["pay"], lambda letter: letter.id == "invoice") == 1
     assert story_phase(stage, "pay", "invoice") == "succeeded"
 
 

@@ -13,7 +13,8 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.errors import PostroomError
 from postroom.extend import Broker
-from postroom.operate.events.dead import LetterGroup, choose_dead_letters, group_dead_letters
+from postroom.operate.events.dead import LetterGroup, group_dead_letters
+from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.time_range import ALL_TIME, TimeRange
 
 PAGE_TIMEOUT: Final = 0.2
@@ -44,7 +45,7 @@ class DeadLetterCache:
         self._broker = broker
         self._lock = threading.Lock()
         self._entries: defaultdict[str, _CachedGroups] = defaultdict(_CachedGroups)
-        self._chooser = choose_dead_letters(time_range=time_range)
+        self._time_range = time_range
         self._get_range_cache = lru_cache(MAX_TIME_RANGES)(partial(DeadLetterCache, broker))
 
     @property
@@ -115,8 +116,9 @@ class DeadLetterCache:
         for queue, letter_count in letter_counts.items():
             started_at = time.monotonic()
             old_entry = self._entries[queue]
+            query = SearchQuery(queues=(queue,), time_range=self._time_range)
             try:
-                groups = group_dead_letters(self._broker, [queue], self._chooser, note_progress)
+                groups = group_dead_letters(self._broker, query, note_progress)
             except PostroomError as error:
                 self.error = str(error)
                 return

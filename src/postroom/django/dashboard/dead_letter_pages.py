@@ -7,6 +7,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
+from msgspec import structs
 
 from postroom.base.formatting import pluralize
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
@@ -16,14 +17,9 @@ from postroom.django.submissions import show_notice
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
 from postroom.operate.events.calls import describe_call
-from postroom.operate.events.dead import (
-    LetterGroup,
-    SweepAction,
-    apply_to_dead_letters,
-    choose_dead_letters,
-    replace_dead_letter,
-)
+from postroom.operate.events.dead import LetterGroup, SweepAction, change_dead_letters, replace_dead_letter
 from postroom.operate.events.obstacles import describe_obstacle
+from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.time_range import TimeRange
 
 from .event_display import build_letter_context, format_error
@@ -208,15 +204,17 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
         until = float(request.POST.get("until", "inf"))
     except ValueError:
         raise PostroomError("Nothing was changed, because the form was invalid. Open the page again.") from None
+    query = SearchQuery(queues=(queue,), error_group=group_id, time_range=time_range)
+    selected_ids = None
     if request.POST.get(action) == "all":
-        chooser = choose_dead_letters(group=group_id, until=until, time_range=time_range)
+        query = structs.replace(query, died_by=until)
     else:
-        chooser = choose_dead_letters(group=group_id, ids=request.POST.getlist("id"), time_range=time_range)
+        selected_ids = request.POST.getlist("id")
     monitor = get_monitor()
 
     def move_and_record() -> int:
         try:
-            moved = apply_to_dead_letters(monitor.broker, [queue], chooser, sweep_action)
+            moved = change_dead_letters(monitor.broker, query, sweep_action, ids=selected_ids)
         except PostroomError as error:  # perhaps nobody waits for the answer any more
             log.warning(
                 "dashboard: not all dead letters of %s are %s. Try again. Reason: %s", queue, past_tense, error
@@ -234,7 +232,7 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range
         text = "The remaining dead letters are still being processed. Reload this page to see how many are left."
         show_notice(request, text)
     else:
-        ids = request.POST.getlist("shown" if request.POST.get(action) == "all" else "id")
+        ids = request.POST.getlist("shown") if selected_ids is None else selected_ids
         url = job_url(queue, ids[0]) if len(ids) == 1 else ""
         obstacle = describe_obstacle(monitor.broker, queue) if action == "requeue" and moved_count else ""
         show_outcome(request, f"{pluralize(moved_count, 'dead letter')} {past_tense}.", obstacle, url)

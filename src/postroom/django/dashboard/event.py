@@ -20,10 +20,11 @@ from postroom.django.submissions import show_notice
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import LogLine
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
-from postroom.operate.events.dead import error_group_id, find_replacement
+from postroom.operate.events.dead import find_replacement
 from postroom.operate.events.follow import HISTORY_DELAY, StoryFollower
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.interventions import stop_running_event
+from postroom.operate.events.job_filter import error_group_id
 from postroom.operate.events.on_behalf import application_headers
 from postroom.operate.events.output import MAX_LENGTH as MAX_OUTPUT_LENGTH
 from postroom.operate.events.query import SearchQuery
@@ -31,6 +32,7 @@ from postroom.operate.events.story import MAX_CHILDREN, EventStory, may_be_event
 from postroom.operate.events.words import describe_closure, hit_phase
 from postroom.operate.queue_names import require_queue
 
+from .action_words import get_action_words
 from .consumers import build_progress_context
 from .enqueue import build_rerun_url
 from .event_display import build_hit_rows, format_error, format_full_payload
@@ -134,12 +136,14 @@ def stop_event(request: HttpRequest, queue: str, event_id: str) -> None:
     record_action(request, "stop", queue, f"stopped {safe(event_id)} of {queue}", job_id=event_id)
 
 
-def _build_action_links(queue: str, event_id: str, hit: SearchHit) -> list[tuple[str, str]]:
-    """Returns the name and the address of each action that applies to the event."""
+def _build_action_links(queue: str, event_id: str, hit: SearchHit) -> list[tuple[str, str, str]]:
+    """Returns the name, the label and the address of each action that applies to the event."""
     links = []
     for name in SEARCH_ACTIONS:
         if action_applies(name, hit, SearchQuery(event=event_id)):
-            links.append((name, reverse("postroom:action", args=[name], query={"queue": queue, "id": event_id})))
+            label = get_action_words(name, [hit.state]).label
+            address = reverse("postroom:action", args=[name], query={"queue": queue, "id": event_id})
+            links.append((name, label, address))
     return links
 
 

@@ -18,7 +18,7 @@ from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow
 from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS
 from postroom.operate.events.cancel import cancel_waiting_event
-from postroom.operate.events.dead import choose_dead_letters, error_group_id, requeue_dead_letters
+from postroom.operate.events.dead import SweepAction, change_dead_letters
 from postroom.operate.events.flow_details import (
     FLOW_IS_EXECUTING,
     NOT_RECORDED,
@@ -36,7 +36,9 @@ from postroom.operate.events.flows import (
 from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
 from postroom.operate.events.item_times import MAX_ATTEMPTS as MAX_ITEM_ATTEMPTS
 from postroom.operate.events.item_times import ItemTime, read_attempt_times
+from postroom.operate.events.job_filter import error_group_id
 from postroom.operate.events.obstacles import describe_obstacle
+from postroom.operate.events.query import SearchQuery
 from postroom.operate.queue_names import require_queue
 
 from .consumers import build_progress_context
@@ -118,7 +120,8 @@ def _apply_action(broker: Broker, queue: str, flow_id: str, action: str, form: Q
     a notification is not JSON."""
     match action:
         case "requeue":
-            return requeue_dead_letters(broker, [queue], choose_dead_letters(ids=[flow_id])) > 0
+            query = SearchQuery(queues=(queue,))
+            return change_dead_letters(broker, query, SweepAction.REQUEUE, ids=[flow_id]).count > 0
         case "retry":
             return retry_delayed_event(broker, queue, flow_id)
         case "notify":

@@ -39,7 +39,7 @@ def find_remedies(problem: Problem, snapshot: Snapshot, user: Any) -> list[Remed
         if not get_monitor().get_pause_of_all():  # The button would start no job, and be taken for "Resume all".
             remedies.append(Remedy("Resume", reverse("postroom:queue", args=[queue]), post="resume"))
     elif page is DEAD:
-        remedies.append(Remedy("Retry all …", f"{retry}&state=dead"))
+        remedies.append(Remedy("Requeue all …", f"{retry}&state=dead"))
     elif not _has_nothing_to_retry(queue, snapshot):
         remedies.append(Remedy("Retry all …", retry))
     return remedies

@@ -26,6 +26,7 @@ from postroom.operate.events.time_range import TimeRange
 from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import known_queues
 
+from .action_words import get_action_words
 from .event_display import build_hit_rows
 from .monitor import get_monitor
 from .page import may_change, may_see_payloads, may_see_recipients, page, render_page
@@ -42,7 +43,7 @@ MAX_HITS: Final = 100
 MAX_HITS_PER_STATE: Final = 20
 """How many hits of each state are listed otherwise."""
 MAX_TEXT_LENGTH: Final = 500
-PARAMETERS: Final = ("q", "queue", "state", "name", "outcome", "release", "id", "order")
+PARAMETERS: Final = ("q", "queue", "state", "name", "error", "payload", "outcome", "release", "id", "order")
 MAX_SUGGESTIONS: Final = 200
 DELAYS: Final = ("scheduled", "retrying")
 """The values of ``?state`` that select a part of the delayed events."""
@@ -116,6 +117,8 @@ def build_query(
         queue=filters.get("queue", ""),
         states=(state,) if state in STATE_CHOICES else SEARCH_STATES,
         name=filters.get("name", ""),
+        error=filters.get("error", ""),
+        payload=filters.get("payload", ""),
         outcome=filters.get("outcome", ""),
         event=filters.get("id", ""),
         release=filters.get("release", ""),
@@ -163,7 +166,7 @@ def _render_results(
         "queues": sorted(queues),
         "names": _suggest_names(query, result),
         "fields": _suggest_fields(query, result),
-        "is_narrowed": bool(query.text or query.queue or query.name or state or time_range.is_bounded),
+        "is_narrowed": bool(query.is_filtered or query.queue or state),
         "outcomes": ATTEMPT_OUTCOMES,
         "tabs": _build_tabs(filters, state, result),
         "rows": rows,
@@ -193,12 +196,14 @@ def _build_selectable_rows(query: SearchQuery, result: SearchResult, user: Any) 
     return rows
 
 
-def _build_action_links(filters: Mapping[str, str], rows: list[dict[str, Any]]) -> list[tuple[str, str]]:
-    """Returns the name and the address of each action that applies to some row."""
+def _build_action_links(filters: Mapping[str, str], rows: list[dict[str, Any]]) -> list[tuple[str, str, str]]:
+    """Returns the name, the verb and the address of each action that applies to some row."""
     links = []
     for name in SEARCH_ACTIONS:
-        if any(name in row["actions"] for row in rows):
-            links.append((name, f"{reverse('postroom:action', args=[name])}?{urlencode(filters)}"))
+        states = {row["hit"].state for row in rows if name in row["actions"]}
+        if states:
+            address = reverse("postroom:action", args=[name], query=filters)
+            links.append((name, get_action_words(name, states).verb, address))
     return links
 
 

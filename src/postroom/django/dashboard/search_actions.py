@@ -11,12 +11,10 @@ from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from msgspec import structs
 
 from postroom.base.formatting import pluralize
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
-from postroom.base.wire.states import EventState
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select_events
@@ -27,6 +25,7 @@ from postroom.operate.events.state_filter import STATE_CHOICES
 from postroom.operate.events.time_range import TimeRange
 from postroom.operate.queue_names import known_queues, require_queue
 
+from .action_words import get_action_words
 from .event_display import build_hit_rows
 from .monitor import get_monitor
 from .page import job_url, may_change, page, record_action, render_page, show_outcome
@@ -35,10 +34,6 @@ from .time_filter import with_time_range
 
 MAX_SELECTED: Final = 25_000
 """How many events an action takes. Their fingerprints must fit into a form."""
-RUN_NOW: Final = structs.replace(
-    SEARCH_ACTIONS["retry"], done="set to run now", effect="Waiting jobs become due at once."
-)
-"""The words for a retry that concerns no dead letter."""
 
 
 @page("POST")
@@ -80,16 +75,15 @@ def _preview(request: HttpRequest, name: str, filters: dict[str, str], time_rang
     for queue, marks in selection.marks.items():
         if marks:
             counts_by_queue[owning_queue(queue)] += len(marks)
-    runs_now = name == "retry" and states == {EventState.DELAYED}
-    jobs = pluralize(selection.total, "job")
-    command = f"Run {jobs} now" if runs_now else f"{name.capitalize()} {jobs}"
+    words = get_action_words(name, states or query.states)
+    command = words.command.format(pluralize(selection.total, "job"))
     only_id = selection.result.hits[0].id if selection.total == 1 else ""
     context = {
-        "runs_now": runs_now,
+        "states": " ".join(sorted(states)),
         "command": command,
         "section": "search",
-        "verb": name.capitalize(),
-        "action": RUN_NOW if runs_now else SEARCH_ACTIONS[name],
+        "action": name,
+        "words": words,
         "total": selection.total,
         "queues": sorted(counts_by_queue.items()),
         "marks": " ".join(f"{queue}:{_encode_marks(marks)}" for queue, marks in selection.marks.items()),
@@ -107,9 +101,7 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
     """Applies an action to the events whose fingerprints were posted, and redirects to the search. After
     ``LONG_TIMEOUT`` it redirects anyway, and the work continues in the background."""
     monitor = get_monitor()
-    runs_now = "runs_now" in request.POST
-    outcome = RUN_NOW.done if runs_now else SEARCH_ACTIONS[name].done
-    audit_text = "made {} due" if runs_now else outcome + " {}"
+    words = get_action_words(name, request.POST.get("states", "").split())
     marks_by_queue = {}
     for entry in request.POST.get("marks", "").split():
         queue, _, encoded_marks = entry.rpartition(":")
@@ -126,12 +118,13 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
             try:
                 changed = apply_action(monitor.broker, name, queue, marks)
             except PostroomError as error:  # perhaps nobody waits for the answer any more
-                record_action(request, name, queue, audit_text.format(f"jobs of {scope}") + f", but not all: {error}")
+                entry = words.audit_entry.format(f"jobs of {scope}")
+                record_action(request, name, queue, f"{entry}, but not all: {error}")
                 raise
             finally:
                 monitor.forget(queue)
                 connections.close_all()  # This thread may have opened one to change flows.
-            record_action(request, name, queue, audit_text.format(safe(changed.describe("job", scope))))
+            record_action(request, name, queue, words.audit_entry.format(safe(changed.describe("job", scope))))
             total += changed.count
         return total
 
@@ -139,9 +132,10 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range:
     try:
         changed_count = in_background(apply).result(LONG_TIMEOUT)
     except TimeoutError:
-        text = f"{pluralize(selected_count, 'job')} are being {outcome}. Reload this page to see how many are left."
+        jobs = pluralize(selected_count, "job")
+        text = f"{jobs} are being {words.done}. Reload this page to see how many are left."
     else:
-        text = f"{pluralize(changed_count, 'job')} {outcome}."
+        text = f"{pluralize(changed_count, 'job')} {words.done}."
         if changed_count < selected_count:
             text += f" {selected_count - changed_count:,} had already started or changed."
     only_queue = next((queue for queue, marks in marks_by_queue.items() if marks), "")

@@ -1,4 +1,4 @@
-"""Decides whether a text stands for an id that begins with it.
+"""Finds the job that a user means by the beginning of its id.
 
 Commands accept the beginning of an id. But users choose ids such as ``user-1``, which are whole although other ids
 begin with them. And a text that stops before the end of an id's tenant never stands for that id.
@@ -16,6 +16,27 @@ from postroom.errors import PostroomError
 MAX_SHOWN: Final = 10
 """How many whole ids an error lists."""
 
+EventKey = tuple[str, str]
+"""The queue and the id of an event."""
+
+
+def resolve_id(broker: Broker, text: str, candidates: Collection[EventKey]) -> EventKey | None:
+    """Returns the candidate whose id is this text, or else the one whose id it abbreviates. Returns None if there is
+    none, or if the text is the whole id of an event that is no candidate.
+
+    Raises PostroomError if several candidates fit, or if the text leaves out the tenant. Raises BrokerError."""
+    exact_keys = {key for key in candidates if key[1] == text}
+    if exact_keys:
+        return _require_one(text, exact_keys)
+    keys = {(queue, event_id) for queue, event_id in candidates if abbreviates(text, event_id)}
+    if not keys:
+        return None
+    ids = _without_other_tenants(text, {event_id for _, event_id in keys})
+    queue, event_id = _require_one(text, {key for key in keys if key[1] in ids})
+    if _names_another_event(broker, queue, text, event_id):
+        return None
+    return queue, event_id
+
 
 def abbreviates(text: str, event_id: str) -> bool:
     """Returns whether the id begins with the text. The number at the end of a chosen id cannot be shortened, so
@@ -30,7 +51,17 @@ def abbreviates(text: str, event_id: str) -> bool:
     return not splits_final_number
 
 
-def without_other_tenants(text: str, ids: Collection[str]) -> list[str]:
+def _require_one(text: str, keys: Collection[EventKey]) -> EventKey:
+    first, *others = sorted(keys)
+    if not others:
+        return first
+    examples = " and ".join(f"{event_id!r} of {queue}" for queue, event_id in (first, others[0]))
+    queues = {queue for queue, _ in keys}
+    advice = "more of the id" if len(queues) == 1 else "the queue and more of the id"
+    raise PostroomError(f"several jobs begin with {text!r}, {examples} among them: give {advice}")
+
+
+def _without_other_tenants(text: str, ids: Collection[str]) -> list[str]:
     """Returns those of the ids that the text abbreviates for which it may stand, sorted. Raises PostroomError if that
     would choose a tenant, even if there is only one."""
     named_ids = sorted(event_id for event_id in ids if not _omits_tenant(text, event_id))
@@ -48,7 +79,7 @@ def _omits_tenant(text: str, event_id: str) -> bool:
     return bool(label) and len(text) < event_id.rindex(MARK + label) + len(MARK + label)
 
 
-def names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -> bool:
+def _names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -> bool:
     """Returns whether the text, which abbreviates ``longer_id``, is also the whole id of another event of the queue.
     That event may have ended. Raises BrokerError."""
     if time_in_id(longer_id) is not None or not may_be_id(queue, text):

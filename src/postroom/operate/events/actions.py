@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
+from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
@@ -75,8 +76,11 @@ class Selection(Struct):
 
 def action_applies(action: str, hit: SearchHit, query: SearchQuery) -> bool:
     """Returns whether the action applies to a hit. An event that was published with a delay is only retried by its
-    whole id, so that retrying a customer's events does not send next week's reminder today."""
+    whole id, so that retrying a customer's events does not send next week's reminder today. A search for a flow's
+    jobs cancels none of its signals, because other flows may wait for them."""
     if not hit.mark or hit.state not in SEARCH_ACTIONS[action].states:
+        return False
+    if action == "cancel" and hit.queue == signals_queue(query.queue):
         return False
     if action == "retry" and hit.state == EventState.DELAYED and not hit.failed:
         return hit.id in (query.event, query.text)

@@ -20,6 +20,12 @@ class ChangedJobs:
         if len(self._ids) <= MAX_NAMED:
             self._ids.add(job_id)
 
+    def add(self, other: ChangedJobs) -> None:
+        """Adds the jobs that the action has changed in another queue."""
+        self.count += other.count
+        for job_id in other._ids:
+            self.note(job_id)
+
     def describe(self, noun: str, scope: str) -> str:
         """Returns words such as ``2 jobs of orders (a, b)``. It names the jobs if they are few, and are known."""
         text = f"{pluralize(self.count, noun)} of {scope}"

@@ -1,21 +1,18 @@
 """Lists, shows, requeues and drops dead letters.
 
-A *chooser* selects letters. ``progress`` is called with the number of letters read so far.
+Users select letters with a ``SearchQuery`` that lists its ``queues``. Unlike a search, these functions have no
+deadline: they read every letter, or raise BrokerError. ``progress`` is called with the number of letters read so far.
 """
 
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from functools import partial
-from hashlib import sha256
 from typing import Final, NamedTuple
 
 from msgspec import Struct, structs
 
-from postroom.base.policy.error_groups import signature
-from postroom.base.text.matching import Value
 from postroom.base.text.shell import shell_command
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse_exactly
@@ -39,13 +36,14 @@ from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.results import find_results
 from postroom.operate.queue_names import existing_figures, known_queues
 
-from .abbreviations import abbreviates, names_another_event, without_other_tenants
+from .abbreviations import abbreviates, resolve_id
 from .changed_jobs import ChangedJobs
-from .contents import event_fingerprint
+from .job_filter import JobFilter, error_group_id
 from .on_behalf import message_on_behalf, publish_on_behalf
-from .time_range import ALL_TIME, TimeRange
+from .query import SearchQuery
 
 LetterChooser = Callable[[Message], bool]
+"""Says whether a letter is to be changed."""
 Progress = Callable[[int], None]
 Describer = Callable[[str, Message], RecordedAttempt]
 """Returns the history's record for a letter that leaves a queue."""
@@ -62,78 +60,6 @@ MAX_LISTED: Final = 100
 PREVIEW_SIZE: Final = 300
 PROGRESS_STEP: Final = 100
 """Progress is reported after so many letters."""
-
-
-class _IdChooser(Struct, frozen=True):
-    """A chooser that selects only letters with these ids, so that the others need not be read."""
-
-    ids: frozenset[str]
-    choose: LetterChooser
-
-    def __call__(self, message: Message) -> bool:
-        return message.id in self.ids and self.choose(message)
-
-
-def choose_dead_letters(
-    *,
-    ids: Iterable[str] | None = None,
-    name: str | None = None,
-    error: str | None = None,
-    payload: str | None = None,
-    whole: bool = False,
-    group: str | None = None,
-    until: float | None = None,
-    time_range: TimeRange = ALL_TIME,
-) -> LetterChooser:
-    """Returns a chooser of the letters that meet all given conditions, and of all letters if there is none.
-
-    ``name`` may contain ``*``. ``error`` and ``payload`` are texts that they contain; with ``whole``, the latter must
-    be a whole value. ``group`` is an ``error_group_id``. ``time_range`` is when they have died. ``until`` only leaves
-    out those that are known to have died later, such as after a page was loaded."""
-    choosers: list[LetterChooser] = []
-    if time_range.is_bounded:
-        choosers.append(lambda message: time_range.includes(h.moment(message.headers, h.DIED)))
-    if until is not None:
-        choosers.append(lambda message: (h.moment(message.headers, h.DIED) or 0.0) <= until)
-    if name is not None:
-        choosers.append(lambda message: fnmatchcase(h.name_of(message.headers), name))
-    if error is not None:
-        choosers.append(partial(_has_error, error.casefold()))
-    if payload is not None:
-        choosers.append(_choose_by_payload(payload, whole=whole))
-    if group is not None:
-        choosers.append(partial(_is_in_group, group))
-
-    def meets_all(message: Message) -> bool:
-        return all(choose(message) for choose in choosers)
-
-    if ids is None:
-        return meets_all
-    return _IdChooser(frozenset(ids), meets_all)
-
-
-def with_id(*ids: str) -> LetterChooser:
-    return choose_dead_letters(ids=ids)
-
-
-def _has_error(folded_text: str, message: Message) -> bool:
-    errors = f"{h.text(message.headers, h.REASON)}\n{h.text(message.headers, h.LAST_ERROR)}"
-    return folded_text in errors.casefold()
-
-
-def _is_in_group(group_id: str, message: Message) -> bool:
-    headers = message.headers
-    return error_group_id(h.text(headers, h.REASON), h.name_of(headers), h.step_of(headers)) == group_id
-
-
-def _choose_by_payload(text: str, whole: bool) -> LetterChooser:
-    """Returns a chooser of the letters whose payload contains ``text``, ignoring case. If ``whole`` is set or the
-    text is an email address, it must be a whole value of the JSON."""
-    value = Value(text)
-    if whole or value.is_address:
-        return lambda message: value.in_json(message.body)
-    folded_text = text.casefold()
-    return lambda message: folded_text in message.body.decode(errors="replace").casefold()
 
 
 def dead_letter_details(message: Message) -> Letter:
@@ -164,7 +90,13 @@ def find_dead_letters(
         sweep(broker, [queue], collect, progress)
     letters = {}
     for prefix, copies_by_id in candidates.items():
-        event_id = _resolve_prefix(broker, queue, prefix, copies_by_id)
+        key = resolve_id(broker, prefix, [(queue, event_id) for event_id in copies_by_id])
+        if key is None:
+            command = shell_command(t"postroom dead list {queue}")
+            raise PostroomError(
+                f"queue {queue!r} has no dead letter with the id {prefix!r}. To list them, run: {command}"
+            )
+        _, event_id = key
         letters[event_id] = copies_by_id[event_id]
     return letters
 
@@ -175,43 +107,19 @@ def _is_candidate(prefix: str, event_id: str, candidate_ids: Collection[str]) ->
     return len(candidate_ids) < MAX_CANDIDATES and abbreviates(prefix, event_id)
 
 
-def _resolve_prefix(broker: Broker, queue: str, prefix: str, candidate_ids: Collection[str]) -> str:
-    """Returns the one id for which the prefix stands, or raises PostroomError."""
-    if prefix in candidate_ids:
-        return prefix
-    if not candidate_ids:
-        raise PostroomError(
-            f"queue {queue!r} has no dead letter whose id begins with {prefix!r}. To list them, run: "
-            + shell_command(t"postroom dead list {queue}")
-        )
-    candidate_ids = without_other_tenants(prefix, candidate_ids)
-    if len(candidate_ids) > 1:
-        raise PostroomError(
-            f"several dead letters of queue {queue!r} begin with {prefix!r}, "
-            f"{' and '.join(candidate_ids[:2])} among them: give more of the id"
-        )
-    (event_id,) = candidate_ids
-    if names_another_event(broker, queue, prefix, event_id):
-        raise PostroomError(
-            f"job {prefix!r} of queue {queue!r} is not a dead letter; if you mean {event_id!r}, give more of its id"
-        )
-    return event_id
-
-
-def list_dead_letters(
-    broker: Broker, queue: str, choose: LetterChooser, limit: int, progress: Progress
-) -> tuple[list[Letter], int]:
-    """Returns the latest ``limit`` of the chosen letters, oldest first, and the number of all chosen letters."""
+def list_dead_letters(broker: Broker, query: SearchQuery, limit: int, progress: Progress) -> tuple[list[Letter], int]:
+    """Returns the latest ``limit`` of the matching letters, oldest first, and the number of all matching letters."""
+    job_filter = JobFilter(query)
     letters: deque[Letter] = deque(maxlen=limit)
     count = 0
 
     def collect(_: str, message: Message) -> None:
         nonlocal count
-        if choose(message):
+        if job_filter.accepts_letter(message):
             count += 1
             letters.append(dead_letter_details(message))
 
-    sweep(broker, [queue], collect, progress)
+    sweep(broker, query.queues, collect, progress)
     return list(letters), count
 
 
@@ -240,15 +148,14 @@ class LetterGroup(Struct):
     died: deque[LetterPreview]
 
 
-def group_dead_letters(
-    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress
-) -> list[LetterGroup]:
-    """Returns the chosen letters grouped by queue, name and error. A queue's groups are in the order of their latest
-    letters, oldest first."""
+def group_dead_letters(broker: Broker, query: SearchQuery, progress: Progress) -> list[LetterGroup]:
+    """Returns the matching letters grouped by queue, name and error. A queue's groups are in the order of their
+    latest letters, oldest first."""
+    job_filter = JobFilter(query)
     groups: dict[tuple[str, str], LetterGroup] = {}
 
     def collect(queue: str, message: Message) -> None:
-        if choose(message):
+        if job_filter.accepts_letter(message):
             latest = dead_letter_details(message)
             group_id = error_group_id(latest.reason, latest.name, latest.step)
             group = groups.pop((queue, group_id), None)  # Inserting it again moves it to the end.
@@ -260,25 +167,8 @@ def group_dead_letters(
             body = masked_json(message.body)[:PREVIEW_SIZE]
             group.died.append(LetterPreview(latest.id, latest.died, body, latest.tenant))
 
-    sweep(broker, queues, collect, progress)
+    sweep(broker, query.queues, collect, progress)
     return list(groups.values())
-
-
-def pin_dead_letters(
-    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress
-) -> tuple[LetterChooser, int]:
-    """Returns a chooser of exactly the letters that ``choose`` selects now, and their number. Raises BrokerError."""
-    fingerprints: Counter[bytes] = Counter()
-
-    def collect(_: str, message: Message) -> None:
-        if choose(message):
-            fingerprints[event_fingerprint("", message)] += 1
-
-    def is_pinned(message: Message) -> bool:
-        return event_fingerprint("", message) in fingerprints and choose(message)
-
-    sweep(broker, queues, collect, progress)
-    return is_pinned, fingerprints.total()
 
 
 def queues_with_dead_letters(broker: Broker) -> list[str]:
@@ -287,12 +177,6 @@ def queues_with_dead_letters(broker: Broker) -> list[str]:
     if not names:
         raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
     return [queue for queue, figures in existing_figures(broker, names).items() if figures.dead]
-
-
-def error_group_id(reason: str, name: str = "", step: str = "") -> str:
-    """Returns a hash of an event's name and the ``error_groups.signature`` of its reason and step, by which dead
-    letters are grouped."""
-    return sha256((name + signature(reason, step)).encode(errors="replace")).hexdigest()[:16]
 
 
 def is_editable(queue: str, letter: Message) -> bool:
@@ -327,7 +211,7 @@ def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: st
     message = message_on_behalf(route, content, options, letter.headers)
     publish_on_behalf(route, message, options, letter.headers)
     describe = partial(_describe_replacement, message.id)
-    apply_to_dead_letters(broker, [queue], with_id(letter.id), SweepAction.DROP, describe=describe)
+    sweep(broker, [queue], lambda *_: SweepAction.DROP, ids=[letter.id], describe=describe)
     return message.id
 
 
@@ -339,36 +223,58 @@ def find_replacement(attempts: Sequence[RecordedAttempt]) -> str:
     return attempts[-1].error.removeprefix(REPLACED_BY)
 
 
-def requeue_dead_letters(
-    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
-) -> int:
-    """Requeues the chosen letters of these queues, and returns how many. Raises BrokerError."""
-    return apply_to_dead_letters(broker, queues, choose, SweepAction.REQUEUE, progress).count
+def change_dead_letters(
+    broker: Broker,
+    query: SearchQuery,
+    action: SweepAction,
+    progress: Progress = lambda _: None,
+    *,
+    ids: Collection[str] | None = None,
+) -> ChangedJobs:
+    """Requeues or drops the matching letters, or only those of them that have one of the whole ``ids``."""
+    return _change(broker, query.queues, JobFilter(query).accepts_letter, action, progress, ids)
 
 
-def drop_dead_letters(
-    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
-) -> int:
-    """Deletes the chosen letters of these queues, and returns how many. Raises BrokerError."""
-    return apply_to_dead_letters(broker, queues, choose, SweepAction.DROP, progress).count
+def requeue_dead_letters(broker: Broker, queues: Iterable[str], choose: LetterChooser) -> int:
+    """Requeues the chosen letters of these queues, and returns how many."""
+    return _change(broker, queues, choose, SweepAction.REQUEUE).count
+
+
+def drop_dead_letters(broker: Broker, queues: Iterable[str], choose: LetterChooser) -> int:
+    """Deletes the chosen letters of these queues, and returns how many."""
+    return _change(broker, queues, choose, SweepAction.DROP).count
 
 
 def erase_dead_letters(broker: Broker, queue: str, choose: LetterChooser) -> int:
     """Deletes letters like ``drop_dead_letters``, but writes no tenant to the history."""
-    return apply_to_dead_letters(broker, [queue], choose, SweepAction.DROP, describe=_describe_erasure).count
+    return _change(broker, [queue], choose, SweepAction.DROP, describe=_describe_erasure).count
 
 
-def apply_to_dead_letters(
+def count_dead_letters(broker: Broker, queue: str, choose: LetterChooser) -> int:
+    """Returns how many letters of a queue are chosen."""
+    count = 0
+
+    def note(_: str, message: Message) -> None:
+        nonlocal count
+        if choose(message):
+            count += 1
+
+    sweep(broker, [queue], note)
+    return count
+
+
+def _change(
     broker: Broker,
     queues: Iterable[str],
     choose: LetterChooser,
     action: SweepAction,
     progress: Progress = lambda _: None,
+    ids: Collection[str] | None = None,
     *,
     describe: Describer | None = None,
 ) -> ChangedJobs:
     """Requeues or drops the chosen letters of these queues, and records that in the history. ``describe`` replaces
-    the usual record. Raises BrokerError."""
+    the usual record."""
     changed = ChangedJobs()
 
     def judge(_: str, message: Message) -> SweepAction | None:
@@ -377,7 +283,6 @@ def apply_to_dead_letters(
         changed.note(message.id)
         return action
 
-    ids = choose.ids if isinstance(choose, _IdChooser) else None
     if describe is None:
         describe = _describe_drop if action is SweepAction.DROP else _describe_requeue
     changed.count = sweep(broker, queues, judge, progress, ids, describe)[action]
@@ -388,7 +293,7 @@ def sweep(
     broker: Broker,
     queues: Iterable[str],
     judge: Callable[[str, Message], SweepAction | None],
-    progress: Progress,
+    progress: Progress = lambda _: None,
     ids: Collection[str] | None = None,
     describe: Describer | None = None,
 ) -> Counter[SweepAction]:

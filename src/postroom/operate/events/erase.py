@@ -392,7 +392,7 @@ class _CoreEraser:
         if self._delete:
             count = dead.erase_dead_letters(self._broker, queue, is_selected)
         else:
-            _, count = dead.pin_dead_letters(self._broker, [queue], is_selected, progress=lambda _: None)
+            count = dead.count_dead_letters(self._broker, queue, is_selected)
         self._erasure.counts[f"dead letters of {queue}"] += count
 
     def _delete_waiting(

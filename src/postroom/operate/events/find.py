@@ -173,8 +173,9 @@ class _JobFinder:
     def find(self) -> FoundJobs:
         # The outbox comes first, because a job moves from there to the broker.
         gaps = self._outbox_gaps()
+        queue = self._queue.name
         query = SearchQuery(
-            queue=self._queue.name, name=self._queue.job, states=self._searched_states(), strict_deadline=True
+            queue=queue, queues=(queue,), name=self._queue.job, states=self._searched_states(), strict_deadline=True
         )
         gaps += search_events(runtime.broker(), query, 0, self._seconds, self._collect).gaps
         if self._undecided_ids:
@@ -213,7 +214,7 @@ class _JobFinder:
     def _collect(self, hit: SearchHit) -> bool:
         """Keeps a hit if it is wanted. Returns False, so that the search does not keep it too."""
         state = _job_state(hit)
-        if hit.queue != self._queue.name or hit.timer_of or state is None or not self._tenant.may_list(hit.tenant):
+        if hit.timer_of or state is None or not self._tenant.may_list(hit.tenant):
             return False
         if state in self._states or hit_phase(hit) in self._states:
             self._add_if_matching(hit, state)

@@ -42,7 +42,7 @@ from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import FlowState
 from postroom.extensions.tenant_ids import find_id, refuse_unless_found
 
-from .abbreviations import abbreviates, names_another_event, without_other_tenants
+from .abbreviations import resolve_id
 from .on_behalf import publish_without_tenant
 from .recorded_tenant import recorded_tenant
 
@@ -376,15 +376,11 @@ def find_flow(broker: Broker, queue: str, prefix: str) -> Flow | None:
     row = flow_rows.one(prefix)
     if row is not None:
         return _flow_from_row(broker, flow_rows, queue, prefix, row, pause_describer(broker, queue))
-    candidates = flow_rows.find_unfinished_ids(prefix, MAX_CANDIDATES)
-    ids = [flow_id for flow_id in candidates if abbreviates(prefix, flow_id)]
-    if not ids or names_another_event(broker, queue, prefix, ids[0]):
+    candidates = [(queue, flow_id) for flow_id in flow_rows.find_unfinished_ids(prefix, MAX_CANDIDATES)]
+    key = resolve_id(broker, prefix, candidates)
+    if key is None:
         return None
-    ids = without_other_tenants(prefix, ids)
-    if len(ids) > 1:
-        examples = f"{safe(ids[0])} and {safe(ids[1])} among them"
-        raise PostroomError(f"several flows of {queue!r} begin with {prefix!r}, {examples}: give more of the id")
-    return find_flow(broker, queue, ids[0])
+    return find_flow(broker, *key)
 
 
 def summarize_flow(flow: Flow) -> str:

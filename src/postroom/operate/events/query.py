@@ -1,5 +1,6 @@
 """The query and the result of a search."""
 
+import math
 from collections import Counter
 from collections.abc import Callable
 
@@ -17,6 +18,8 @@ class SearchQuery(Struct, frozen=True):
         text: An id or its beginning, a whole word, or ``FIELD=VALUE``.
         states: Some of ``STATE_CHOICES``.
         name: The name of the events, which may contain ``*``.
+        error: A text in the last error, or in the reason of a dead letter.
+        payload: A text in the payload. An email address must be a whole value.
         outcome: The outcome of finished attempts, as it is stored or displayed.
         event: A whole id.
         parent: The id of the event whose handler has published the events.
@@ -49,6 +52,25 @@ class SearchQuery(Struct, frozen=True):
     """Exactly the queues to search, instead of ``queue``. RabbitMQ finds some only by their names."""
     tells_running: bool = True
     """Whether workers are asked which of their events have started. Otherwise all of them count as running."""
+    error: str = ""
+    payload: str = ""
+    whole_payload: bool = False
+    """Whether ``payload`` must be a whole value, whatever it is."""
+    error_group: str = ""
+    """The ``error_group_id`` of dead letters."""
+    died_by: float = math.inf
+    """Leaves out the dead letters that are known to have died later, such as after a page was loaded."""
+
+    @property
+    def is_filtered(self) -> bool:
+        """Whether it selects only some events of its queues and states, by their contents or their time."""
+        texts = self.text, self.name, self.event, self.parent, self.error, self.payload, self.error_group
+        return any(texts) or self.time_range.is_bounded or self.died_by < math.inf
+
+    @property
+    def reads_contents(self) -> bool:
+        """Whether it selects by an error or a payload, and therefore finds only events that are ``readable``."""
+        return bool(self.error or self.payload)
 
     def finds_by_field(self, queue: str) -> bool:
         """Returns whether the user may search by the values that the history has kept of a queue's jobs."""

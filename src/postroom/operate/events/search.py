@@ -5,8 +5,9 @@ from typing import Final
 
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import InspectedEvent
 
-from .hits import SearchHit
+from .hits import SearchHit, event_hit
 from .query import SearchQuery, SearchResult
 from .search_flows import add_flows_without_event, collect_flows
 from .search_gaps import abbreviate_queues, outbox_gaps
@@ -38,10 +39,24 @@ def search_events(
     add_flows_without_event(run)
     if HISTORY in run.filter.places:  # This comes last, because an event may finish during the search.
         HistorySearch(run).search()
-    if query.text:
+    if query.text or query.reads_contents:
         _add_gaps_of_text_search(run)
     run.result.hits.sort(key=_sort_key)
     return run.result
+
+
+def peek_events(broker: Broker, query: SearchQuery, limit: int, seconds: float) -> SearchResult:
+    """Returns the first hits of a query for the ready or the delayed events of one queue. Without a filter, it reads
+    no others, because RabbitMQ counts a delivery for each event that is read. Raises BrokerError."""
+    if query.is_filtered:
+        return search_events(broker, query, limit, seconds)
+    (queue,) = query.queues
+    if query.states == (EventState.DELAYED,):
+        delayed = broker.peek_delayed(queue, limit)
+        events = [InspectedEvent(EventState.DELAYED, message, due) for due, message in delayed]
+    else:
+        events = [InspectedEvent(EventState.READY, message) for message in broker.peek(queue, limit)]
+    return SearchResult(hits=[event_hit(queue, event) for event in events])
 
 
 def _may_find_flows(run: SearchRun) -> bool:
@@ -57,13 +72,14 @@ def _may_find_flows(run: SearchRun) -> bool:
 
 
 def _add_gaps_of_text_search(run: SearchRun) -> None:
-    is_searched = run.query.finds_by_field if run.value.is_address else run.query.readable
+    is_searched = run.query.readable
+    if run.value.is_address and not run.query.reads_contents:
+        is_searched = run.query.finds_by_field
     hidden_queues = [queue for queue in run.queues if not is_searched(queue)]
     if hidden_queues:
         names = abbreviate_queues(hidden_queues)
-        run.result.permission_gap = (
-            f"You may not see the payloads of {names}, so only ids and names were searched there."
-        )
+        searched = "nothing was" if run.query.reads_contents else "only ids and names were"
+        run.result.permission_gap = f"You may not see the payloads of {names}, so {searched} searched there."
         run.add_routine_gap(run.result.permission_gap)
     if run.query.any_prefix or run.result.counts.total():
         return

@@ -78,15 +78,14 @@ def add_flows_without_event(run: SearchRun) -> None:
     """Adds a hit for each collected flow whose event was not found in its queue."""
     for key, flow in run.matching_flows.items():
         event = starting_event(flow) or Message(flow.event, b"", {}, 0.0)
-        name = h.name_of(event.headers)
-        if not run.accepts_name(name):
+        if not run.job_filter.accepts(event, is_readable=run.query.readable(flow.queue)):
             continue
         hit = SearchHit(
             queue=flow.queue,
             id=flow.event,
             state=FLOWS,
             at=flow.row.at,
-            name=name,
+            name=h.name_of(event.headers),
             body=event.body or None,
             detail=flows.STATES[FlowState(flow.row.state)],
             mark=flow_fingerprint(flow),

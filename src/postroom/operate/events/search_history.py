@@ -21,10 +21,11 @@ from postroom.core.queues.roles import role_of
 from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError
 
+from .abbreviations import EventKey
 from .contents import in_attempt, tenant_names
 from .hits import SearchHit, event_hit, finished_hit
 from .search_gaps import abbreviate_queues, describe_gaps
-from .search_run import EventKey, SearchRun
+from .search_run import SearchRun
 from .state_filter import HISTORY
 from .words import hit_phase
 
@@ -72,6 +73,8 @@ class HistorySearch:
         if query.time_range.since <= 0:  # Whoever asks for a period must learn that the history lacks its start.
             routine_kinds.append("before")
         self._run.result.routine_gaps.update(describe_gaps([gap for gap in gaps if gap.kind in routine_kinds]))
+        if query.payload:
+            self._run.add_routine_gap("Finished jobs are found only by those arguments that the history has kept.")
         if self._store.skips_late_writes:
             delay = format_duration(MAX_WRITE_DELAY)
             self._run.add_gap(
@@ -129,7 +132,7 @@ class HistorySearch:
         if query.text:
             return self._find_by_text()
         if query.release or "*" in query.name:
-            return self._scan_backwards()
+            return self._scan_backwards(id=query.event or None)
         return self._look_up(id=query.event or None)
 
     def _find_by_text(self) -> list[RecordedAttempt]:
@@ -163,7 +166,7 @@ class HistorySearch:
 
     def _look_up(self, **filters: Any) -> list[RecordedAttempt]:
         """Returns enough attempts from the index to fill the result, and to know whether there are more."""
-        if self._run.filter.selects_attempts_by_phase:
+        if self._run.filter.selects_attempts_by_phase or self._query.reads_contents:
             return self._scan_backwards(**filters)
         return self._read_page(limit=self._run.limit + 1, **filters)
 
@@ -207,7 +210,7 @@ class HistorySearch:
 
     def _is_wanted(self, attempt: RecordedAttempt) -> bool:
         """Checks the conditions that the history has no index for."""
-        if not self._run.accepts_name(attempt.name) or self._query.release not in ("", attempt.release):
+        if not self._run.job_filter.accepts_attempt(attempt):
             return False
         return self._run.filter.accepts(HISTORY, hit_phase(finished_hit(attempt)))
 

@@ -18,9 +18,10 @@ from postroom.base.wire.states import EventState, Phase
 from postroom.brokers.interface.inspection import MAX_PEEKED, Figures, InspectedEvent, MissingQueue
 from postroom.errors import PostroomError
 
+from .abbreviations import EventKey
 from .hits import SearchHit, event_hit
 from .search_gaps import abbreviate_queues
-from .search_run import MIN_READ, EventKey, SearchRun
+from .search_run import MIN_READ, SearchRun
 
 MAX_DELAYED: Final = 20_000
 """RabbitMQ's delayed events are searched only if all queues together have no more than this."""
@@ -84,10 +85,15 @@ class QueueSearch:
     def _plan_scans(self) -> list[_QueueScan]:
         total_delayed = self._count_searchable_delayed()
         scans = []
-        for queue, figures in self._broker.all_figures(self._run.queues).items():
+        queues = list(self._run.queues)
+        if self._run.signals_queue:
+            queues.append(self._run.signals_queue)
+        for queue, figures in self._broker.all_figures(queues).items():
             if isinstance(figures, Figures):
                 self._consumer_counts[queue] = figures.consumers
                 sizes = self._estimate_sizes(figures)
+                if not self._reads_delayed(queue):
+                    sizes.pop(EventState.DELAYED, None)
                 scans += [_QueueScan(size, queue, state) for state, size in sizes.items() if size]
             elif not isinstance(figures, MissingQueue):
                 self._run.add_gap(f"The queue {queue} was not searched: {figures}")
@@ -96,7 +102,16 @@ class QueueSearch:
         return scans
 
     def _queues_of(self, scan: _QueueScan) -> list[str]:
-        return list(self._consumer_counts) if scan.queue == _EVERY_QUEUE else [scan.queue]
+        if scan.queue == _EVERY_QUEUE:
+            return list(filter(self._reads_delayed, self._consumer_counts))
+        return [scan.queue]
+
+    def _reads_delayed(self, queue: str) -> bool:
+        """Returns whether a queue's delayed events are searched. Nearly all among a flow's signals are timers, which
+        the flow itself stands for. So these are read only for a search that asks for the others."""
+        if queue != self._run.signals_queue:
+            return True
+        return bool(self._run.filter.phases & {Phase.RETRYING, Phase.SCHEDULED})
 
     def _count_searchable_delayed(self) -> int:
         """Returns the number of delayed events of all queues on RabbitMQ, which cannot count them by queue. Returns

@@ -2,13 +2,12 @@
 
 import time
 from collections.abc import Callable
-from fnmatch import fnmatchcase
 from typing import Final
 
 from postroom.base.state_words import phase_for_state
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import steps_queue
+from postroom.base.wire.flow_queues import signals_queue, steps_queue
 from postroom.base.wire.mail import MAIL_QUEUES, read_envelope
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
@@ -20,8 +19,9 @@ from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known_queues_with
 
 from . import flows
-from .abbreviations import abbreviates
+from .abbreviations import EventKey, abbreviates
 from .hits import SearchHit
+from .job_filter import JobFilter
 from .query import SearchQuery, SearchResult
 from .state_filter import FLOWS, HISTORY, StateFilter
 from .words import hit_phase
@@ -31,9 +31,6 @@ MIN_PREFIX_LENGTH: Final = 6
 MIN_READ: Final = 500
 """How many events a scan reads even if that takes more than its share of the time."""
 
-EventKey = tuple[str, str]
-"""The queue and the id of an event."""
-
 
 class SearchRun:
     """One call of ``search_events``. It decides whether an event matches, and collects the hits and the gaps.
@@ -41,6 +38,8 @@ class SearchRun:
     Attributes:
         queues: The queues to search.
         flow_queues: Those of them whose handler is a flow.
+        signals_queue: The queue of signals of the flow that the query names, or an empty string. Its unfinished
+            events are a part of the flow. Its history is not, because signals run no code of the application.
         is_listing: Whether every event matches, so that a scan can stop when it has read enough.
         matching_flows: The flows that match, and for which no event has been found yet.
         dropped_flows: Those of them that have raised ``Drop``.
@@ -55,13 +54,16 @@ class SearchRun:
         self.query = query
         self.limit = limit
         self.filter = StateFilter(query.states, query.outcome)
+        self.job_filter = JobFilter(query)
         self.result = SearchResult()
         all_queues = known_queues_with(broker, query.queue)
         self.queues = _select_queues(query, all_queues)
         self.flow_queues = [queue for queue in self.queues if has_flows(queue, all_queues)]
+        self.signals_queue = ""
+        if _names_flow(query, all_queues) and signals_queue(query.queue) in all_queues:
+            self.signals_queue = signals_queue(query.queue)
         self.value = Value.for_search(query.text)
-        is_narrowed = query.text or query.name or query.event or query.parent or query.time_range.is_bounded
-        self.is_listing = not (is_narrowed or keep or self.filter.phases)
+        self.is_listing = not (query.is_filtered or keep or self.filter.phases)
         self.matching_flows: dict[EventKey, SearchedRow] = {}
         self.dropped_flows: set[EventKey] = set()
         self.unfinished_keys: set[EventKey] = set()
@@ -81,8 +83,7 @@ class SearchRun:
         query = self.query
         if query.event and message.id != query.event:
             return False
-        name = h.name_of(message.headers)
-        if not self.accepts_name(name):
+        if not self.job_filter.accepts(message, is_readable=is_readable):
             return False
         if query.parent:
             _, parent_id = h.parent_of(message.headers)
@@ -90,7 +91,7 @@ class SearchRun:
                 return False
         if not query.text or (queue, message.id) in self.matching_flows:
             return True
-        if self.text_matches_id_or_name(message.id, name):
+        if self.text_matches_id_or_name(message.id, h.name_of(message.headers)):
             return True
         if queue in MAIL_QUEUES and self.value.is_address and query.finds_by_field(queue):
             envelope = read_envelope(message.body)
@@ -107,10 +108,6 @@ class SearchRun:
         if self.value.in_text(event_id):
             return True
         return bool(name) and self.value.in_text(name)
-
-    def accepts_name(self, name: str) -> bool:
-        pattern = self.query.name
-        return not pattern or name == pattern or fnmatchcase(name, pattern)
 
     def add_hit(self, hit: SearchHit) -> None:
         """Counts a hit if the filter accepts it, and lists it unless its state has reached the limit."""
@@ -180,6 +177,13 @@ def _select_queues(query: SearchQuery, all_queues: list[str]) -> list[str]:
     if not query.queue:
         return all_queues
     queues = [query.queue]
-    if has_flows(query.queue, all_queues) and steps_queue(query.queue) in all_queues and not query.event:
+    if _names_flow(query, all_queues) and steps_queue(query.queue) in all_queues:
         queues.append(steps_queue(query.queue))  # A flow's parallel steps are a part of it.
     return queues
+
+
+def _names_flow(query: SearchQuery, all_queues: list[str]) -> bool:
+    """Returns whether the query is for a flow as a whole, and not for exactly some queues or for one event."""
+    if not query.queue or query.queues or query.event:
+        return False
+    return has_flows(query.queue, all_queues)

@@ -27,7 +27,7 @@ from postroom.extensions.results.outcomes import stored_outcome
 from postroom.extensions.tenant_ids import refuse_without_tenant
 from postroom.operate.queue_names import known_queues
 
-from .abbreviations import abbreviates, without_other_tenants
+from .abbreviations import EventKey, resolve_id
 from .calls import DisplayedCall, describe_call
 from .dead import find_replacement
 from .hits import SearchHit, event_hit, finished_hit
@@ -36,7 +36,6 @@ from .query import SearchQuery, SearchResult
 from .recorded_tenant import recorded_tenant
 from .search import search_events
 from .search_gaps import describe_gaps, outbox_gaps
-from .search_run import EventKey
 from .state_filter import HISTORY, SEARCH_STATES
 
 MAX_ATTEMPTS: Final = 100
@@ -334,14 +333,10 @@ def _final_hits(story: EventStory, facts: EventFacts) -> list[SearchHit]:
 def find_event_story(broker: Broker, queue: str, prefix: str, seconds: float) -> EventStory:
     """Returns the story of the event whose id is this text, or else begins with it. ``queue`` may be empty. Raises
     PostroomError if there are several, or if the text leaves out the tenant."""
-    keys = sorted(_find_by_index(broker, queue, prefix) or _find_by_search(broker, queue, prefix, seconds))
-    if len(keys) > 1:
-        examples = " and ".join(f"{event_id!r} of {name}" for name, event_id in keys[:2])
-        queues = {name for name, _ in keys}
-        advice = "more of the id" if len(queues) == 1 else "the queue and more of the id"
-        raise PostroomError(f"several jobs match, {examples} among them: give {advice}")
-    if keys:
-        queue, event_id = keys[0]
+    candidates = _find_by_index(broker, queue, prefix) or _find_by_search(broker, queue, prefix, seconds)
+    key = resolve_id(broker, prefix, candidates)
+    if key is not None:
+        queue, event_id = key
         return event_story(broker, queue, event_id, seconds)
     if queue:
         story = event_story(broker, queue, prefix, seconds)
@@ -380,16 +375,13 @@ def _find_by_index(broker: Broker, queue: str, event_id: str) -> set[EventKey]:
 
 
 def _find_by_search(broker: Broker, queue: str, prefix: str, seconds: float) -> set[EventKey]:
-    """Returns the queues and ids of the events whose id is this text, or else of those whose id begins with it."""
+    """Returns the queues and ids of the events whose id is this text or begins with it."""
     query = SearchQuery(prefix, queue, readable=lambda _: False, any_prefix=True)
     hits = search_events(broker, query, MAX_CANDIDATES, seconds).hits
-    exact_keys = {(hit.queue, hit.id) for hit in hits if hit.id == prefix}
-    if not exact_keys:
-        exact_keys = _find_by_stored_outcome(broker, queue, prefix)
-    if exact_keys:
-        return exact_keys
-    ids = without_other_tenants(prefix, {hit.id for hit in hits if abbreviates(prefix, hit.id)})
-    return {(hit.queue, hit.id) for hit in hits if hit.id in ids}
+    keys = {(hit.queue, hit.id) for hit in hits}
+    if any(hit.id == prefix for hit in hits):
+        return keys
+    return keys | _find_by_stored_outcome(broker, queue, prefix)
 
 
 def _find_by_stored_outcome(broker: Broker, queue: str, event_id: str) -> set[EventKey]:

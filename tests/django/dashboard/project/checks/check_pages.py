@@ -29,7 +29,7 @@ from postroom.core.consumer.recording.metrics_records import (
 )
 from postroom.core.runtime.runtime import broker, current
 from postroom.django.dashboard.monitor import get_monitor
-from postroom.operate.events.dead import apply_to_dead_letters
+from postroom.operate.events.dead import change_dead_letters
 from testbed.waiting import TIMEOUT, eventually
 
 __all__ = ["dashboard_site", "root", "staff"]
@@ -169,8 +169,8 @@ def test_many_letters_are_moved_after_the_answer(
     (error,) = find_error_pages(root)
     answered = threading.Event()
     monkeypatch.setattr(
-        "postroom.operate.events.dead.apply_to_dead_letters",
-        lambda *which: answered.wait(TIMEOUT) and apply_to_dead_letters(*which),
+        "postroom.django.dashboard.dead_letter_pages.change_dead_letters",
+        lambda *arguments, **options: answered.wait(TIMEOUT) and change_dead_letters(*arguments, **options),
     )
     monkeypatch.setattr("postroom.django.dashboard.dead_letter_pages.MOVE_TIMEOUT", 0)
     assert (

@@ -133,10 +133,10 @@ def test_a_problem_offers_its_remedy_to_those_who_may_apply_it(postroom: Any) ->
     bury(postroom, 503, 1, 2)
     root.post("/queues/queue/payments/", {"pause": ""})
     page = get_unescaped_html(root, "/queues/")
-    assert "Retry 2 jobs?" in get_unescaped_html(root, re.findall(r'href="([^"]*)">Retry all', page)[0])
+    assert "Requeue 2 jobs?" in get_unescaped_html(root, re.findall(r'href="([^"]*)">Requeue all', page)[0])
     for_staff = get_unescaped_html(staff, "/queues/")
     assert "Show them" in for_staff
-    assert not re.search('Retry all|name="resume"', for_staff)
+    assert not re.search('Requeue all|name="resume"', for_staff)
     root.post(re.findall(r'action="([^"]*)">.*name="resume"', page)[0], {"resume": ""})
     assert not broker().figures("payments").paused
 
@@ -183,10 +183,24 @@ def test_finished_events_are_found_and_their_details_need_the_permission(
         assert "secret" not in page
 
 
+def test_errors_and_payloads_are_filtered_only_for_those_who_may_see_them(postroom: Any) -> None:
+    root, staff = client_of("grace", is_superuser=True), client_of("bob")
+    (wanted,) = bury(postroom, 503, 4711)
+    others = bury(postroom, 503, 8) + bury(postroom, 402, 4712)
+    address = "/queues/search/?error=STATUS+50&payload=471&state=dead"
+    page = get_unescaped_html(root, address)
+    assert [job_id for job_id in (wanted, *others) if job_id in page] == [wanted]
+    assert "Requeue 1 job?" in get_unescaped_html(root, re.findall(r'href="([^"]*)"[^>]*>Requeue all', page)[0])
+    for hidden_filter in ("error=503", "payload=4711"):
+        for_staff = get_unescaped_html(staff, f"/queues/search/?{hidden_filter}")
+        assert wanted not in for_staff
+        assert "You may not see the payloads of" in for_staff
+
+
 def test_an_action_refuses_an_unknown_state(postroom: Any) -> None:
     root = client_of("grace", is_superuser=True)
     bury(postroom, 503, 1)
-    address = re.findall(r'href="([^"]*)">Retry all', get_unescaped_html(root, "/queues/"))[0]
+    address = re.findall(r'href="([^"]*)">Requeue all', get_unescaped_html(root, "/queues/"))[0]
     assert root.get(address.replace("state=dead", "state=daed")).status_code == 404
 
 
