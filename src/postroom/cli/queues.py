@@ -7,6 +7,9 @@ a sign such as ``≥`` that only some of the jobs were read.
 
 The last column names some problems (see ``postroom check``), and counts prefetched jobs and waiting flows.
 
+A flow's line includes its helper queues ``NAME.steps`` and ``NAME.signals``. The last column says how many jobs wait
+or are dead in each. The JSON object lists them as queues of their own.
+
 ``--sort`` adds what the jobs have cost in a period: their total RUN TIME and CPU TIME, and the most MEMORY that they
 added to a process. A range or ``shared`` means that other queues ran in the same process, and ``≥`` that only some
 jobs were measured.
@@ -37,7 +40,6 @@ from postroom.base.policy.failures import endless_retries
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
-from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError
 from postroom.operate.events.outbox import read_outboxes
 from postroom.operate.health.costs import COST_LABELS, UNKNOWN_COST, CostReader, QueueCost
@@ -45,8 +47,9 @@ from postroom.operate.health.delayed import DelayedCounter
 from postroom.operate.health.figures import figures_of_listed_queue
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues
 from postroom.operate.health.periods import PERIODS
-from postroom.operate.health.queue_state import declared_thresholds, judge_queue
-from postroom.operate.health.queue_summary import QueueSummary, summarize_queues
+from postroom.operate.health.queue_groups import QueueGroup, group_queues
+from postroom.operate.health.queue_state import ThresholdLookup, declared_thresholds, judge_queue
+from postroom.operate.health.queue_summary import QueueSummary, combine_summaries, summarize_queues
 from postroom.operate.queue_names import describe_overdue, queues_named
 
 from .app_and_broker import broker_for
@@ -112,13 +115,10 @@ def _clear_terminal() -> None:
 def _print_queues(broker: Broker, cost_reader: CostReader, args: Any) -> int:
     """Prints the state of the queues once, and returns the exit status."""
     outboxes = read_outboxes()
-    listing = list_queues(broker, queues_named(args.names), outboxes, flows=True)
+    listing = list_queues(broker, queues_named(args.names), outboxes, flows=True, helpers=not args.json)
     overdue_counts = {} if listing.delayed is None else broker.without_queue()
     period = cost_reader.period
-    costs = {}
-    if args.sort:
-        costs = _read_costs(cost_reader, listing)
-        listing.queues.sort(key=lambda state: costs[state.queue].get_rank(args.sort))
+    costs = _read_costs(cost_reader, listing) if args.sort else {}
     if args.watch:
         _clear_terminal()
     if args.json:
@@ -126,11 +126,12 @@ def _print_queues(broker: Broker, cost_reader: CostReader, args: Any) -> int:
         answer: dict[str, Any] = {"queues": queues, "delayed": listing.delayed, "without_queue": overdue_counts}
         if args.sort:
             answer["cost_since"] = period.get_start()
+            queues.sort(key=lambda fields: costs[fields["queue"]].get_rank(args.sort))
             for fields in queues:
                 fields["cost"] = _build_cost_fields(costs[fields["queue"]])
         show(json_line(answer))
     elif listing.queues:
-        _print_table(broker, listing, costs, with_outbox=bool(outboxes))
+        _print_table(broker, listing, costs, args.sort, with_outbox=bool(outboxes))
         if args.sort:
             since = format_time(period.get_start(), zone=True)
             show(f"The costs cover the last {period.label}, since {since}. Workers report them once a minute.")
@@ -172,35 +173,50 @@ def _build_json_fields(state: ListedQueue) -> dict[str, Any]:
     }
 
 
-def _print_table(broker: Broker, listing: QueueListing, costs: dict[str, QueueCost], *, with_outbox: bool) -> None:
+def _print_table(
+    broker: Broker, listing: QueueListing, costs: dict[str, QueueCost], sort: str | None, *, with_outbox: bool
+) -> None:
+    def sum_costs(group: QueueGroup) -> QueueCost:
+        return sum((costs[queue] for queue in group.queues), start=QueueCost())
+
+    groups = list(group_queues(listing.queues).values())
+    if sort:
+        groups.sort(key=lambda group: sum_costs(group).get_rank(sort))
     summaries = summarize_queues(listing.queues, DelayedCounter(broker).count(listing.queues))
     get_thresholds = declared_thresholds()
-    rows = [_format_row(state, summaries[state.queue], get_thresholds(state.queue)) for state in listing.queues]
+    rows = [_format_row(group, summaries, get_thresholds) for group in groups]
     headings = list(HEADINGS)
     if with_outbox:
         headings.insert(1, "OUTBOX")
-        for row, state in zip(rows, listing.queues, strict=True):
-            row.insert(1, _format_outbox(state.outbox))
-    if costs:
+        for row, group in zip(rows, groups, strict=True):
+            row.insert(1, _format_outbox(group))
+    if sort:
         headings[1:1] = [label.upper() for label in COST_LABELS.values()]
-        for row, state in zip(rows, listing.queues, strict=True):
-            row[1:1] = costs[state.queue].format()
+        for row, group in zip(rows, groups, strict=True):
+            row[1:1] = sum_costs(group).format()
     show(table(headings, rows, right=range(1, len(headings) - 1)))
     if listing.delayed_together is not None:
         show(f"retrying and scheduled jobs of all queues together: {format_count(listing.delayed)}")
 
 
-def _format_row(state: ListedQueue, summary: QueueSummary, thresholds: CheckThresholds) -> list[str]:
-    if state.figures is None:
+def _format_row(group: QueueGroup, summaries: dict[str, QueueSummary], get_thresholds: ThresholdLookup) -> list[str]:
+    parts = [part for part in group.parts if part.figures is not None]
+    if not parts or any(part.error for part in group.parts):
         unknown_numbers = [UNKNOWN] * len(HEADINGS[1:-1])
-        return [safe(state.queue), *unknown_numbers, _explain_missing_figures(state)]
+        return [safe(group.name), *unknown_numbers, _explain_missing_figures(group)]
+    summary = combine_summaries([summaries[part.queue] for part in parts])
+    problems = {part.queue: _describe_problem(part, get_thresholds(part.queue)) for part in parts}
+    own_problem = problems.pop(group.name, "")
+    remarks = _list_remarks(summary, own_problem)
+    for helper_queue, problem in problems.items():
+        remarks += _list_helper_remarks(summaries[helper_queue], "" if problem == own_problem else problem)
     retrying = format_count(summary.retrying)
     scheduled = format_count(summary.scheduled)
     if summary.is_sample:
         retrying = f"≥{retrying}"
         scheduled = UNKNOWN if summary.scheduled is None else f"≤{scheduled}"
     return [
-        safe(summary.queue),
+        safe(group.name),
         format_count(summary.ready),
         format_count(summary.running),
         format_duration(summary.longest_run_time),
@@ -211,14 +227,15 @@ def _format_row(state: ListedQueue, summary: QueueSummary, thresholds: CheckThre
         format_duration(summary.oldest_age),
         format_rate(summary.rate),
         format_duration(summary.time_to_clear),
-        _format_remarks(summary, _describe_problem(state, thresholds)),
+        ", ".join(remarks),
     ]
 
 
-def _explain_missing_figures(state: ListedQueue) -> str:
-    if state.error:
-        return first_line(state.error)
-    return "a stream" if is_stream(state.queue) else "not created yet"
+def _explain_missing_figures(group: QueueGroup) -> str:
+    for part in group.parts:
+        if part.error:
+            return first_line(part.error)
+    return "a stream" if is_stream(group.name) else "not created yet"
 
 
 def _describe_problem(state: ListedQueue, thresholds: CheckThresholds) -> str:
@@ -235,7 +252,7 @@ def _describe_problem(state: ListedQueue, thresholds: CheckThresholds) -> str:
     return ""
 
 
-def _format_remarks(summary: QueueSummary, problem: str) -> str:
+def _list_remarks(summary: QueueSummary, problem: str) -> list[str]:
     remarks = []
     if summary.held_for:
         remarks.append(f"HELD BY A RETRY FOR {format_duration(summary.held_for)}")
@@ -247,12 +264,25 @@ def _format_remarks(summary: QueueSummary, problem: str) -> str:
         remarks.append(f"{format_count(summary.prefetched)} PREFETCHED")
     if summary.waiting_flows:
         remarks.append(pluralize(summary.waiting_flows, "waiting flow").upper())
-    return ", ".join(remarks)
+    return remarks
 
 
-def _format_outbox(outbox: OutboxBacklog | None) -> str:
-    if outbox is None:
-        return UNKNOWN
-    if not outbox.depth:
-        return "0"
-    return f"{format_count(outbox.depth)} ({format_duration(outbox.age)})"
+def _list_helper_remarks(summary: QueueSummary, problem: str) -> list[str]:
+    """Says what waits or is dead in a flow's helper queue, and names the queue for commands such as ``dead list``."""
+    counts = {
+        "READY": summary.ready,
+        "RETRYING": summary.retrying,
+        "SCHEDULED": summary.scheduled,
+        "DEAD": summary.dead,
+    }
+    contents = " AND ".join(f"{format_count(count)} {state}" for state, count in counts.items() if count)
+    return [f"{text} IN {safe(summary.queue)}" for text in (problem, contents) if text]
+
+
+def _format_outbox(group: QueueGroup) -> str:
+    backlogs = [part.outbox for part in group.parts if part.outbox is not None]
+    depth = sum(backlog.depth for backlog in backlogs)
+    if not depth:
+        return "0" if len(backlogs) == len(group.parts) else UNKNOWN
+    age = max(backlog.age for backlog in backlogs if backlog.depth)
+    return f"{format_count(depth)} ({format_duration(age)})"

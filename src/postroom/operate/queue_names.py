@@ -13,7 +13,7 @@ from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
 from postroom.core.queues.former_names import former_queues, stated_addresses
 from postroom.core.queues.groups import declared_groups, expand_groups
-from postroom.core.queues.roles import role_of
+from postroom.core.queues.roles import owning_queue, role_of
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
 
@@ -53,6 +53,12 @@ def with_flow_queues(broker: Broker, queue: str) -> list[str]:
     if role_of(steps) is QueueRole.STEPS and broker.has_queue(steps):
         return [queue, signals, steps]
     return [queue, signals]
+
+
+def with_helper_queues(broker: Broker, queues: list[str]) -> list[str]:
+    """Returns the queues, followed by the known queues of steps and signals of the flows among them."""
+    helpers = [name for name in known_queues(broker) if owning_queue(name) in queues]
+    return list(dict.fromkeys([*queues, *helpers]))
 
 
 def with_parts(broker: Broker, queue: str) -> list[str]:

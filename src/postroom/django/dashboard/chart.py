@@ -16,8 +16,8 @@ from postroom.base.formatting import format_count, format_precise_duration
 from postroom.operate.health.metrics import Interval, MetricsReader, percentile
 from postroom.operate.health.periods import DAY, HOUR, MINUTE, PERIODS, QUARTER_HOUR, Period
 
+from .activity import Activity
 from .chart_geometry import ChartLabel, draw_gaps, draw_line, draw_stacked_bars, fit_marks, round_up_axis
-from .groups import Activity
 
 MAX_MARKS: Final = 12
 """How many releases are marked."""

@@ -17,9 +17,9 @@ from postroom.extend import owning_queue
 from postroom.operate.events.calls import describe_call
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import ALL_QUEUES, AttemptCounts, MetricsReader, Sighting
+from postroom.operate.health.queue_groups import group_queues
 
 from .badges import ACTIVE, BUSY_RATE, IDLE, StatusBadge
-from .groups import group_queues
 from .monitor import Snapshot, get_monitor
 from .page import may_change, may_see_payloads, page, render_page
 from .releases import summarize_outcomes

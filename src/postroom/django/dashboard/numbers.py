@@ -8,12 +8,12 @@ from django.urls import reverse
 from msgspec import Struct
 
 from postroom.base.formatting import UNKNOWN, format_count, format_precise_duration
-from postroom.base.wire.flow_queues import steps_queue
 from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import AttemptCounts
+from postroom.operate.health.queue_groups import QueueGroup
 
-from .groups import Activity, QueueGroup
+from .activity import Activity
 from .monitor import Snapshot
 
 LINKED_VIEWS: Final = ("search", "finished", "dead", "consumers", "all_flows")
@@ -57,8 +57,10 @@ def build_state_numbers(
     """Returns how many jobs are in each state, in a group or else in all queues. ``with_sleeping`` adds the number of
     sleeping flows."""
     summaries = snapshot.summaries
+    linked_queue = ""
     if group is not None:
         summaries = {queue: summaries[queue] for queue in group.queues}
+        linked_queue = group.name  # The lists of a flow include its helper queues.
     ready = {queue: summary.ready for queue, summary in summaries.items()}
     running = {queue: summary.running for queue, summary in summaries.items()}
     retrying = {queue: summary.retrying for queue, summary in summaries.items()}
@@ -67,7 +69,7 @@ def build_state_numbers(
     dead = {queue: summary.dead for queue, summary in summaries.items()}
 
     def link_to_search(state: str, counts: CountsByQueue, *, prefix: str = "", level: str = "") -> Number:
-        address = links.to("search", queue=_choose_linked_queue(group, counts), state=state)
+        address = links.to("search", queue=linked_queue, state=state)
         return make_number(state.capitalize(), _format_total(counts, prefix), address, level)
 
     at_least = at_most = ""
@@ -86,7 +88,7 @@ def build_state_numbers(
         if group is not None and group.is_flow:
             flows_url = reverse("postroom:flows", args=[group.name])
         numbers.append(make_number("Sleeping", _format_total(sleeping), f"{flows_url}?state=sleeping"))
-    dead_url = links.to("dead", queue=_choose_linked_queue(group, dead))
+    dead_url = links.to("dead", queue=linked_queue)
     numbers.append(make_number("Dead", _format_total(dead), dead_url, "critical"))
     return numbers
 
@@ -95,17 +97,6 @@ def _format_total(counts: CountsByQueue, prefix: str = "") -> str:
     if None in counts.values():
         return UNKNOWN
     return prefix + format_count(sum(filter(None, counts.values())))
-
-
-def _choose_linked_queue(group: QueueGroup | None, counts: CountsByQueue) -> str:
-    """Returns the group's queue whose list has most of the counted jobs, or an empty string without a group."""
-    if group is None:
-        return ""
-    fullest_queue = max(counts, key=lambda queue: counts[queue] or 0)
-    # The lists of a flow include its steps, but not its signals.
-    if fullest_queue == steps_queue(group.name):
-        return group.name
-    return fullest_queue
 
 
 def build_hour_numbers(hour: Activity | None, queue: str, links: Links) -> list[Number]:

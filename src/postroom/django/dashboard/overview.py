@@ -10,11 +10,12 @@ from postroom.base.policy.checks import SEVERITY
 from postroom.base.problem import Problem
 from postroom.operate.health.costs import COST_LABELS, UNKNOWN_COST, QueueCost
 from postroom.operate.health.metrics import ALL_QUEUES
+from postroom.operate.health.queue_groups import QueueGroup, group_queues
 from postroom.operate.queue_names import group_names, queues_named
 
+from .activity import read_total_activity
 from .chart import build_charts, get_period
 from .consumers import build_running_context, get_consumer_names
-from .groups import QueueGroup, group_queues, read_total_activity
 from .monitor import Snapshot, get_monitor
 from .numbers import Links, Number, build_hour_numbers, build_state_numbers, explain_delayed_counts
 from .page import may_pause_all, page, render_page

@@ -18,8 +18,8 @@ from postroom.base.text.shell import shell_command
 from postroom.cli.verbs import by_manage, typed
 from postroom.extend import owning_queue
 from postroom.extend import settings as current_settings
+from postroom.operate.health.queue_groups import QueueGroup, group_queues
 
-from .groups import QueueGroup, group_queues
 from .monitor import Snapshot
 from .page import format_reason, may_see_payloads
 from .remedies import find_remedies, needs_command

@@ -12,15 +12,16 @@ from postroom.base.formatting import describe_duration, format_count, format_dur
 from postroom.base.problem import Problem
 from postroom.operate.health.costs import COST_LABELS, QueueCost
 from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.queue_summary import QueueSummary
+from postroom.operate.health.queue_groups import QueueGroup
+from postroom.operate.health.queue_summary import QueueSummary, combine_summaries
 
+from .activity import read_group_activity
 from .badges import ACTIVE, BUSY_RATE, IDLE, StatusBadge
 from .chart import build_sparkline
-from .groups import QueueGroup, read_group_activity
 from .monitor import Snapshot
 from .numbers import Links, Number, build_hour_numbers, build_state_numbers, make_number
 from .problem_rows import get_problem_label
-from .releases import find_slowdown
+from .releases import find_slower_release
 
 _CELL: Final = '<td class="number {level}" data-name="{name}"><a href="{address}">{text}</a></td>'
 """A ``Number`` in a queue's row. A template would take several times as long for a page's 1,100 cells."""
@@ -40,24 +41,20 @@ def build_queue_row(
     number of sleeping flows. ``cost`` takes the place of the last hour's numbers."""
     queue = group.name
     summaries = [snapshot.summaries[name] for name in group.queues]
-    own_summary = snapshot.summaries[queue]
+    total = combine_summaries(summaries)
     activity = read_group_activity(group, metrics.last_hour)
-    oldest_age = max((summary.oldest_age for summary in summaries if summary.oldest_age is not None), default=None)
     backlog_reports = []
     for part, summary in zip(group.parts, summaries, strict=True):
         if summary.has_backlog:
             backlog_reports.extend(part.reports)
     current_numbers = build_state_numbers(group, snapshot, links, with_sleeping=with_sleeping)
     ready_url = current_numbers[0].address
-    current_numbers.append(
-        make_number("Workers", format_count(own_summary.workers), links.to("consumers", queue=queue))
-    )
-    current_numbers.append(make_number("Oldest", format_duration(oldest_age), ready_url))
+    current_numbers.append(make_number("Workers", format_count(total.workers), links.to("consumers", queue=queue)))
+    current_numbers.append(make_number("Oldest", format_duration(total.oldest_age), ready_url))
     if cost is None:
         hour_numbers = build_hour_numbers(activity if metrics.has_last_hour else None, queue, links)
     else:
         hour_numbers = _build_cost_numbers(cost, links.to("finished", queue=queue))
-    postponed_count = sum(summary.postponed for summary in summaries)
     return {
         "name": queue,
         "is_flow": group.is_flow,
@@ -67,13 +64,13 @@ def build_queue_row(
         "hour": hour_numbers,
         "cells": format_html_join("", _CELL, map(structs.asdict, current_numbers + hour_numbers)),
         "chart": build_sparkline(activity),
-        "slower": find_slowdown(metrics, queue),
+        "slower": find_slower_release(metrics, queue),
         "time_to_clear": _format_time_to_clear(summaries),
         "held_back": describe_bottleneck(backlog_reports),
         "dropped": sum(interval.dropped for interval in activity.intervals),
-        "prefetched": sum(summary.prefetched for summary in summaries),
-        "postponed": pluralize(postponed_count, "postponed job") if postponed_count else "",
-        "waiting_flows": pluralize(own_summary.waiting_flows, "waiting flow") if own_summary.waiting_flows else "",
+        "prefetched": total.prefetched,
+        "postponed": pluralize(total.postponed, "postponed job") if total.postponed else "",
+        "waiting_flows": pluralize(total.waiting_flows, "waiting flow") if total.waiting_flows else "",
     }
 
 

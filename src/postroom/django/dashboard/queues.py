@@ -18,14 +18,15 @@ from postroom.operate.events.cancel import IncompletePurge, purge_queue
 from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.periods import Period
+from postroom.operate.health.queue_groups import QueueGroup, group_queues
 from postroom.operate.queue_names import require_queue, with_parts
 
 from . import pausing
+from .activity import read_group_activity
 from .chart import build_charts, get_period
 from .consumers import MAX_COMPARED, build_consumers_context, build_failure_rows, build_running_context
 from .enqueue import build_enqueue_url
 from .event import stop_event
-from .groups import QueueGroup, group_queues, read_group_activity
 from .keys import build_key_rows
 from .limits import build_limits_context, change_limits
 from .monitor import Snapshot, get_monitor

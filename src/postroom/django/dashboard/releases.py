@@ -7,16 +7,17 @@ from postroom.operate.health.metrics import AttemptCounts, MetricsReader
 
 MIN_EVENTS: Final = 20
 """How many events each of two releases must have consumed to be compared."""
-SLOWDOWN_FACTOR: Final = 1.5
+SLOWER_RELEASE_FACTOR: Final = 1.5
 MIN_DIFFERENCE: Final = 0.02
-"""A release is slower if its events take ``SLOWDOWN_FACTOR`` times as long as before, and at least these seconds
-longer."""
+"""A release is labelled as slower if its events take ``SLOWER_RELEASE_FACTOR`` times as long as under the previous
+one, and at least these seconds longer. A *slowdown* is something else: it compares the last minutes with the usual
+run time to explain a backlog, and ``base/policy/backlog.py`` defines it."""
 MAX_RELEASES: Final = 10
 MIN_FAILURE_RATE: Final = 0.001
 """The smallest failure rate that is written as a number."""
 
 
-def find_slowdown(metrics: MetricsReader, queue: str) -> dict[str, str] | None:
+def find_slower_release(metrics: MetricsReader, queue: str) -> dict[str, str] | None:
     """Returns the release of the last day since which the queue's events have been slower, with the mean durations
     before it and now. Returns None if there is none, or if a later release has made them fast again."""
     releases = [release for release in metrics.releases(queue) if release.consumed >= MIN_EVENTS]
@@ -24,7 +25,7 @@ def find_slowdown(metrics: MetricsReader, queue: str) -> dict[str, str] | None:
     for index in reversed(range(1, len(releases))):
         name = releases[index].name
         previous_mean = means[index - 1]
-        threshold = max(previous_mean * SLOWDOWN_FACTOR, previous_mean + MIN_DIFFERENCE)
+        threshold = max(previous_mean * SLOWER_RELEASE_FACTOR, previous_mean + MIN_DIFFERENCE)
         if name and min(means[index:]) >= threshold:
             return {
                 "release": name,

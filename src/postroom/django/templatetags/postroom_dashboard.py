@@ -39,7 +39,7 @@ def call(displayed_call: DisplayedCall) -> str:
 
 @register.filter
 def subject(name: str) -> str:
-    """Writes the subject of a problem. A flow's internal queue reads like ``orders (steps)``."""
+    """Writes the subject of a problem. A flow's helper queue reads like ``orders (steps)``."""
     flow = owning_queue(name)
     if flow == name:
         return name

@@ -25,7 +25,7 @@ from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow
 from postroom.operate.events.flows import count_flows
 from postroom.operate.events.outbox import NOTHING_WAITING, OutboxState, waiting_by_queue
-from postroom.operate.queue_names import known_queues, require_queue
+from postroom.operate.queue_names import known_queues, require_queue, with_helper_queues
 
 REPORT_TIMEOUT = 2.0
 """Seconds in which the consumers must answer. They run no code of the application that could delay them."""
@@ -163,6 +163,8 @@ def list_queues(
     everyone: bool = False,
     flows: bool = False,
     unlisted: Collection[str] = (),
+    *,
+    helpers: bool = False,
 ) -> QueueListing:
     """Returns the state of ``queues``, or of all known queues if that list is empty.
 
@@ -173,6 +175,7 @@ def list_queues(
         everyone: Whether to wait for stopping consumers too, as in ``Broker.reports``.
         flows: Whether to count the flows that wait or sleep.
         unlisted: Further queues that count as known.
+        helpers: Whether to add the queues of steps and signals to each flow among ``queues``.
 
     Raises:
         BrokerError: The broker cannot be reached, and nothing waits in the outboxes.
@@ -181,6 +184,8 @@ def list_queues(
     """
     outbox_backlogs = waiting_by_queue(outboxes)
     try:
+        if helpers and queues:
+            queues = with_helper_queues(broker, queues)
         listing = _list_from_broker(broker, queues, outbox_backlogs, age, everyone=everyone, unlisted=unlisted)
     except BrokerError as error:
         if not outbox_backlogs:

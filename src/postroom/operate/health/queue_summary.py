@@ -1,8 +1,8 @@
 """Calculates the numbers that ``postroom queues`` and the dashboard show for a queue. Both only format them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from .delayed import DelayedCounts
 from .listing import ListedQueue, running_count
@@ -109,6 +109,47 @@ def summarize_queue(state: ListedQueue, delayed_counts: DelayedCounts | None = N
         held_for=state.held_for,
         is_paused=figures.paused,
     )
+
+
+def combine_summaries(parts: Sequence[QueueSummary]) -> QueueSummary:
+    """Returns the summary of a flow's queues together. The name, the workers and the flows are those of the first."""
+    first, *helpers = parts
+    if not helpers:
+        return first
+    rates = [part.rate for part in parts if part.rate is not None]
+    backlogs = [part for part in parts if part.has_backlog] or [first]
+    times_to_clear = [part.time_to_clear for part in backlogs]
+    return structs.replace(
+        first,
+        ready=_add_counts(part.ready for part in parts),
+        prefetched=sum(part.prefetched for part in parts),
+        running=_add_counts(part.running for part in parts),
+        retrying=_add_counts(part.retrying for part in parts),
+        scheduled=_add_counts(part.scheduled for part in parts),
+        is_sample=any(part.is_sample for part in parts),
+        postponed=sum(part.postponed for part in parts),
+        dead=_add_counts(part.dead for part in parts),
+        rate=sum(rates) if rates else None,
+        oldest_age=_longest(part.oldest_age for part in parts),
+        longest_run_time=_longest(part.longest_run_time for part in parts),
+        time_to_clear=None if None in times_to_clear else _longest(times_to_clear),
+        held_for=max(part.held_for for part in parts),
+        is_paused=any(part.is_paused for part in parts),
+    )
+
+
+def _add_counts(counts: Iterable[int | None]) -> int | None:
+    """Returns the sum, or None if a count is unknown."""
+    total = 0
+    for count in counts:
+        if count is None:
+            return None
+        total += count
+    return total
+
+
+def _longest(durations: Iterable[float | None]) -> float | None:
+    return max((seconds for seconds in durations if seconds is not None), default=None)
 
 
 def _count_scheduled(state: ListedQueue, counts: DelayedCounts) -> int:

@@ -2,6 +2,7 @@
 
 import re
 import time
+from html import unescape
 from typing import Any
 
 import msgspec
@@ -81,6 +82,20 @@ def test_a_flow_is_one_row_that_counts_flows(staff: Client, offered: str) -> Non
     assert ">4 succeeded" in get_html(staff, "/queues/")
     for path in ("/queues/", "/queues/queue/offers/"):
         assert "last hour's numbers are updated each minute" in get_html(staff, path)
+
+
+@pytest.mark.medium
+def test_the_numbers_of_a_flow_lead_to_the_jobs_of_all_its_queues(root: Client) -> None:
+    queues = ("naps", "naps.steps", "naps.signals")
+    for queue in queues:
+        broker().publish(queue, [Message(f"ready-{queue}-1", b"{}", {}, time.time())], 0, TIMEOUT)
+        broker().publish(queue, [Message(f"retrying-{queue}-1", b"{}", {h.ATTEMPTS: 1}, time.time())], 600, TIMEOUT)
+    assert read_row(root, "naps").items() >= {"Ready": "3", "Retrying": "3"}.items()
+    for state in ("ready", "retrying"):
+        address = f"/queues/search/?queue=naps&amp;state={state}"
+        assert address in get_html(root, "/queues/")
+        page = get_html(root, unescape(address))
+        assert all(f"{state}-{queue}-1" in page for queue in queues)
 
 
 def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:

@@ -1,34 +1,14 @@
-"""Combines the three queues of a flow, so that the pages show it as one."""
+"""Adds up the metrics of a flow's three queues, so that the pages count each flow once."""
 
 from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from postroom.base.wire.flow_queues import steps_queue
-from postroom.operate.events.flows import flow_queue_of_signals
-from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import ALL_QUEUES, Interval
+from postroom.operate.health.queue_groups import QueueGroup
 
 IntervalReader = Callable[[str], list[Interval]]
 """Returns a queue's metrics for some period, as ``MetricsReader.last_hour`` does."""
-
-
-class QueueGroup(Struct, frozen=True):
-    """A single queue, or a flow's queue followed by its queues of steps and signals."""
-
-    parts: list[ListedQueue]
-
-    @property
-    def name(self) -> str:
-        return self.parts[0].queue
-
-    @property
-    def queues(self) -> list[str]:
-        return [part.queue for part in self.parts]
-
-    @property
-    def is_flow(self) -> bool:
-        return len(self.parts) > 1
 
 
 class Activity(Struct, frozen=True):
@@ -36,17 +16,6 @@ class Activity(Struct, frozen=True):
 
     intervals: list[Interval]
     succeeded: list[int]
-
-
-def group_queues(queues: Sequence[ListedQueue]) -> dict[str, QueueGroup]:
-    """Returns the groups by name. Each queue is in exactly one."""
-    groups = {state.queue: QueueGroup([state]) for state in queues}
-    for state in queues:
-        flow = flow_queue_of_signals(state.queue)
-        if flow in groups and steps_queue(flow) in groups:
-            for internal_queue in (steps_queue(flow), state.queue):
-                groups[flow].parts.extend(groups.pop(internal_queue).parts)
-    return groups
 
 
 def read_group_activity(group: QueueGroup, read_intervals: IntervalReader) -> Activity:
