@@ -66,6 +66,27 @@ RESULTS_THREAD_METHODS = {"change_and_check", "change_and_check_async"}
 KNOWS_SUFFIXES = "postroom.base.wire.flow_queues"
 SUFFIXES = {".steps", ".signals"}
 
+CONSUMER = "core.consumer"
+RECORDS = {
+    "inline": {"Scoreboard"},
+    "pool.costs": {"Cost"},
+    "pool.placement": {"_Generation"},
+    "processes.executors": {"Template"},
+    "processes.workload": {"Scoreboard"},
+    "recording.metrics": {"Counts", "EndedFlows", "MetricsRecord", "Outcomes", "Timings"},
+    "recoveries.orphans": {"OrphanReport"},
+    "session.subscriptions": {"Subscription"},
+    "sizing.pool_budgets": {"Budget"},
+    "sizing.resources": {"Budget"},
+    "sizing.usage": {"Usage"},
+    "state.in_flight": {"Delivery", "Message"},
+}
+"""The modules of the consumer that own objects of these classes, and so may assign to their fields."""
+FIELDS_OF_LIBRARIES = {"exc_text", "returncode"}
+LIBRARIES = {"os", "sys"}
+CHANGE_CONTAINER = {"append", "appendleft", "clear", "extend", "insert", "pop", "popleft", "setdefault"}
+"""Methods of the built-in containers. Names that many other classes have too, such as ``add``, are left out."""
+
 
 class Source:
     """The parsed modules of the package ``postroom`` in a checkout."""
@@ -100,6 +121,16 @@ class Source:
                     ]
                     yield from ((submodule, name) for name in names or [""])
 
+    def fields_of(self, class_names):
+        """Returns the names of the fields of these classes."""
+        fields = set()
+        for tree in self.trees.values():
+            for node in tree.body:
+                if isinstance(node, ast.ClassDef) and node.name in class_names:
+                    fields.update(field.target.id for field in node.body if isinstance(field, ast.AnnAssign))
+                    fields.update(field.attr for field in _changed_fields(node) if _is_own(field))
+        return fields
+
     def named_in_strings(self, module):
         """Yields the modules of Postroom that a string in this module names, unless it is only compared."""
         nodes = list(ast.walk(self.trees[module]))
@@ -126,6 +157,7 @@ def violations(source):
     for module in source.trees:
         yield from _uses_of_results(module, source.trees[module])
         yield from _uses_of_suffixes(module, source.trees[module])
+        yield from _changes_to_other_objects(module, source)
         is_app = is_in(module, APPS)
         for named_module in source.named_in_strings(module) if module not in NAMES_ANY_MODULE else ():
             if not _may_import(module, named_module):
@@ -170,6 +202,39 @@ def _uses_of_suffixes(module, tree):
     for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and node.value in SUFFIXES:
             yield f"{module}:{node.lineno} has the suffix {node.value}: use role_of, steps_queue or signals_queue"
+
+
+def _changes_to_other_objects(module, source):
+    if not is_in(module, CONSUMER):
+        return
+    records = RECORDS.get(module.removeprefix(f"postroom.{CONSUMER}."), ())
+    allowed_names = FIELDS_OF_LIBRARIES | source.fields_of(records)
+    for field in _changed_fields(source.trees[module]):
+        if not _is_own(field) and field.attr not in allowed_names and ast.unparse(field.value) not in LIBRARIES:
+            yield f"{module}:{field.lineno} changes {ast.unparse(field)}: call a method of the object that has it"
+
+
+def _changed_fields(tree):
+    """Yields each attribute that is assigned or deleted, or that is a container whose items change."""
+    for node in ast.walk(tree):
+        is_written = isinstance(getattr(node, "ctx", None), ast.Store | ast.Del)
+        is_item_written = isinstance(node, ast.Subscript) and is_written
+        is_changing_method = isinstance(node, ast.Attribute) and node.attr in CHANGE_CONTAINER
+        if isinstance(node, ast.Attribute) and is_written:
+            yield node
+        elif is_item_written or is_changing_method:
+            yield from _field_of_container(node.value)
+
+
+def _field_of_container(node):
+    while isinstance(node, ast.Subscript):
+        node = node.value
+    if isinstance(node, ast.Attribute):
+        yield node
+
+
+def _is_own(field):
+    return isinstance(field.value, ast.Name) and field.value.id == "self"
 
 
 def _may_import(module, imported_module):

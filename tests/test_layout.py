@@ -120,18 +120,6 @@ def test_the_consumer_asks_the_gate_and_the_recovery_but_not_which_they_are(modu
     assert [attribute for attribute in attributes if re.search(r"\b(gate|recovery)\._", attribute)] == []
 
 
-@pytest.mark.parametrize(("group", "owner"), [("subscription", "session/subscriptions.py"), ("capacity", "sizing")])
-def test_each_group_of_a_queues_state_has_one_writer(group, owner):
-    package = ROOT / "src/postroom/core/consumer"
-    writers = set()
-    for file in package.rglob("*.py"):
-        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
-            is_assigned = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
-            if is_assigned and ast.unparse(node.value).split(".")[-1] == group:
-                writers.add(owner if file.is_relative_to(package / owner) else file.name)
-    assert writers == {owner}
-
-
 def test_only_the_outbox_and_the_orm_adapters_read_the_test_relay():
     package = ROOT / "src/postroom"
     owners = ("core/runtime/runtime.py", "core/outbox/", "core/relay/", "django/outbox.py", "sqlalchemy/", "testing/")

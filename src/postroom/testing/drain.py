@@ -245,7 +245,7 @@ class Drain(InlineConsumer):
         for name in changed:
             if (queue := self._queues.get(name)) is not None:
                 self._subscriptions.unsubscribe(queue)
-                queue.declaration = self._declaration(registry.assignments()[name])
+                queue.redeclare(self._declaration(registry.assignments()[name]))
         return bool(changed)
 
     def _read_pause_versions(self) -> dict[str, int]:
@@ -273,10 +273,10 @@ class Drain(InlineConsumer):
         is_fair = rules.fair
         if rules.key_level == TENANT and queue.fair_by is None:
             if self._shows_tenants(queue.name):
-                self._holds.local_rules.pop(queue.name, None)
+                self._holds.note_keys_declared(queue.name)
                 throttle = None if is_fair else Throttle(by_key=True)
             else:
-                self._holds.local_rules[queue.name] = rules
+                self._holds.note_keys_hidden(queue.name, rules)
                 is_fair = False
         return structs.replace(rules, throttle=throttle, fair=is_fair, unique=unique, total=None, ignores_limits=True)
 

@@ -334,8 +334,7 @@ class Consumer:
         gc.set_threshold(*GC_THRESHOLDS)
         self._start_monitors(background)
         self._watchdog.begin()
-        health.check = self._status.is_healthy
-        health.serves_all_queues = self._status.serves_all_queues
+        health.note_consuming(is_healthy=self._status.is_healthy, serves_all_queues=self._status.serves_all_queues)
         systemd.notify("READY=1")
         self._announcer.announce("ready")
         background.start(systemd.beat(self._status.is_healthy))
@@ -346,8 +345,8 @@ class Consumer:
         await self._stop.requested.wait()
         systemd.notify("STOPPING=1")
         self._announcer.announce("stopping")
-        self._status.stopping = True
-        health.check = None
+        self._status.note_stopping()
+        health.note_stopping()
         background.cancel()
         await self._shutdown.run(self._status.release)
         self._announcer.announce("stopped")

@@ -91,12 +91,12 @@ def run(
         draining = consumer.until_empty.wait(_drain_outboxes, unserved.find)
         drain_future = asyncio.run_coroutine_threadsafe(draining, loop)
         drain_future.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
-    health_pages.check = lambda: True
+    health_pages.note_consuming(is_healthy=lambda: True, serves_all_queues=lambda: True)
     announce_and_log("ready")
     with serving_context:
         consumer.run()
         consumer.close()
-        health_pages.check = None
+        health_pages.note_stopping()
         housekeeping.stop(is_shutdown=True)
         was_stopped_by_signal = drain_future.cancel()
         problem = "" if was_stopped_by_signal else drain_future.result()

@@ -35,7 +35,7 @@ from .queue_state import QueueState
 from .recording.log import ConsumerLog, describe_event
 from .session.outbox_forwarder import DrainOutboxes
 from .sizing.size import PoolSize
-from .state.in_flight import InFlightEvent, InFlightState
+from .state.in_flight import InFlightEvent
 
 log = logging.getLogger("postroom")
 
@@ -138,7 +138,7 @@ class InlineConsumer:
         plan = plan_inline([queue.declaration for queue in new_queues])
         PoolSize(plan).serve(new_queues, [])
         for queue in new_queues:
-            queue.pool = self
+            queue.join(self)
             self._subscriptions.subscribe(queue, 1)
 
     def feed(self) -> None:
@@ -179,8 +179,7 @@ class InlineConsumer:
     async def _prepare_start(self, queue: QueueState, events: list[InFlightEvent]) -> bool:
         """Marks the events as running, and records their start. If that fails, puts them back and returns False."""
         for event in events:
-            event.state = InFlightState.RUNNING
-            event.is_outcome_stale = False
+            event.start()
         if not await queue.recovery.record_starts(events):
             self.settlement.wait_again(events)
             self._loop.call_soon(self._wakeup.set)
@@ -193,7 +192,7 @@ class InlineConsumer:
     def take(self, queue: QueueState) -> list[InFlightEvent]:
         """Removes and returns the queue's next event or batch, or an empty list if none may start now."""
         if queue.suspects.groups:
-            return queue.suspects.groups.popleft()
+            return queue.suspects.take_group()
         if not queue.waiting:
             return []
         events, delay = queue.gate.take(1, lambda _: ((), ()))  # There are no executors that could hold events.

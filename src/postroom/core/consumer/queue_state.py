@@ -79,14 +79,44 @@ class QueueState:
         self.timing = Timing(since)
         self.subscription = Subscription(unserved_since=since)
         self.capacity = Capacity()
-        self.active_since = since  # when it was last added to ``active``
-        self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
         self.pool: ServingPool | None = None
-        self.cannot_start = ""  # why no executor can start, as last logged
+        self.blocked_executor: ExecutorProcess | None = None
+        """The executor that it has left because of a blocked event loop. Its events there still use its slots."""
+        self.start_error = ""  # why no executor can start, as last logged
         self.failures = FailureTracker(origin)
-        self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
+        self._had_long_limit = False  # An event has come with a long time limit of its own.
         self.gate = create_gate(self)
         self.recovery = create_recovery(self)
+
+    # Reloads
+
+    def redeclare(self, declaration: QueueDeclaration) -> None:
+        self.declaration = declaration
+
+    def resume_with(self, gate: Gate, recovery: Recovery) -> None:
+        """Takes the gate and the recovery for a new declaration. No event of the queue may be in flight."""
+        self.gate = gate
+        self.recovery = recovery
+
+    # Where its events run
+
+    def join(self, pool: ServingPool) -> None:
+        self.pool = pool
+
+    def leave_blocked(self, executor: ExecutorProcess) -> None:
+        self.blocked_executor = executor
+
+    def forget_blocked(self, executor: ExecutorProcess) -> None:
+        """Forgets an executor that has exited, if it is the ``blocked_executor``."""
+        if self.blocked_executor is executor:
+            self.blocked_executor = None
+
+    def note_start_error(self, reason: str) -> None:
+        self.start_error = reason
+
+    def note_started(self) -> None:
+        """Notes that the queue's handler has started in an executor."""
+        self.start_error = ""
 
     def feed(self) -> None:
         """Starts the waiting events for which the queue's pool has room."""
@@ -100,6 +130,8 @@ class QueueState:
         self.suspects.forget(suspect)
         self.add(suspect)
         self.feed()
+
+    # What kind of queue it is
 
     @property
     def is_subscribed(self) -> bool:
@@ -126,7 +158,7 @@ class QueueState:
         if self.declaration.policy.may_take_last_thread:
             return False
         timeout = self.declaration.timeout
-        has_long_limit = self.timing.had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
+        has_long_limit = self._had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
         return has_long_limit or (self.timing.tally.mean or 0.0) >= LONG_EVENT
 
     # The events that wait
@@ -137,20 +169,17 @@ class QueueState:
         if h.TIMEOUT in headers or h.HARD_TIMEOUT in headers:
             soft_limit = h.time_limits(headers, None)[0]
             if soft_limit is not None and soft_limit > DEFAULT_TIMEOUT:
-                self.timing.had_long_limit = True
+                self._had_long_limit = True
         self.waiting.add(event)
 
     def add_suspects(self, group: list[InFlightEvent]) -> None:
         """Has these events run together in isolation, before all others."""
-        self.suspects.groups.appendleft(group)
+        self.suspects.add_group(group)
         self.active.add_with_suspects(self)
 
     def add_marked(self, suspect: InFlightEvent) -> None:
-        """Has a marked suspect wait for its turn in isolation. One that may have killed a consumer goes first."""
-        if h.needs_worker(suspect.delivery.message.headers):
-            self.suspects.marked.appendleft(suspect)
-        else:
-            self.suspects.marked.append(suspect)
+        """Has an event that the broker has delivered as a suspect wait for its turn in isolation."""
+        self.suspects.add_marked(suspect)
         self.active.add_with_suspects(self)
 
     def withdraw(self, predicate: Callable[[InFlightEvent], bool] = lambda _: True) -> list[InFlightEvent]:
@@ -169,7 +198,7 @@ class QueueState:
     def clear(self) -> None:
         self.waiting.withdraw(lambda _: True)
         self.suspects.withdraw(lambda _: True)
-        self.recovery.undecided.clear()
+        self.recovery.withdraw(lambda _: True)
         self.gate.clear()
 
     def take_excess(self, max_events: int) -> list[InFlightEvent]:

@@ -2,6 +2,7 @@
 
 # ruff: noqa: B027 - a recovery that doubts no event has none to examine
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
@@ -49,6 +50,17 @@ class Recovery(ABC):
     def start_delay(self, event: InFlightEvent) -> float:
         """Returns the seconds by which an admitted event must be postponed, or 0, which counts as its start."""
         return 0.0
+
+    # Events that may still run in another consumer
+
+    def add_undecided(self, events: list[InFlightEvent]) -> None:
+        self.undecided.update(dict.fromkeys(events, time.monotonic()))
+
+    def note_sign_of_life(self, event: InFlightEvent) -> None:
+        self.undecided[event] = time.monotonic()
+
+    def note_decided(self, event: InFlightEvent) -> None:
+        del self.undecided[event]
 
     # Starts
 

@@ -96,15 +96,10 @@ class Shutdown(Struct, frozen=True, kw_only=True):
         ``release`` is recorded with the events that are cut off."""
         self._log_start()
         self.pools.stop()
-        self.executors.is_shutting_down = True
         schedules_task = asyncio.ensure_future(self.schedules.stop())
         for queue in self.queues.values():
             self.subscriptions.unsubscribe(queue)
-        for executor in self.executors.all:
-            if executor.ready:
-                executor.end(shutdown=True)
-            else:
-                executor.kill()
+        self.executors.shut_down()
         await self.grace_period.wait()
         unfinished_names = self._describe_running_events()
         cut_off_events = cut_offs.find_running_events(self.executors)
@@ -142,8 +137,7 @@ class Shutdown(Struct, frozen=True, kw_only=True):
         """Interrupts the running events, and waits up to ``CLEANUP_TIMEOUT`` for their executors to exit."""
         busy_executors = [executor for executor in self.executors.all if executor.ready and executor.workload.events]
         for executor in busy_executors:
-            for event, seconds in executor.workload.cut_off().items():
-                event.cut_off_after = seconds
+            executor.workload.cut_off()
         deadline = time.monotonic() + CLEANUP_TIMEOUT
         while True:
             busy_executors = [executor for executor in busy_executors if executor.status is None]

@@ -193,14 +193,14 @@ class DrainMonitor(Struct, frozen=True, kw_only=True):
         if not self.is_connected():
             return DrainPending(f"{self.broker.url} is unreachable")
         starting_names = [
-            queue.name for queue in queues if not queue.subscription.executors and not queue.cannot_start
+            queue.name for queue in queues if not queue.subscription.executors and not queue.start_error
         ]
         if starting_names:
             return DrainPending(f"the handlers of {abbreviate_names(starting_names)} are starting", is_own_work=True)
         waiting_queues = [queue for queue in queues if queue.waiting or queue.suspects.are_pending]
         if waiting_queues:
             names = abbreviate_names([queue.name for queue in waiting_queues])
-            can_start = not all(queue.cannot_start for queue in waiting_queues)
+            can_start = not all(queue.start_error for queue in waiting_queues)
             return DrainPending(f"jobs of {names} wait for a limit, a batch or an executor", is_own_work=can_start)
         undecided_names = [queue.name for queue in queues if queue.recovery.undecided]
         if undecided_names:
@@ -208,7 +208,7 @@ class DrainMonitor(Struct, frozen=True, kw_only=True):
                 f"jobs of {abbreviate_names(undecided_names)} may still run in another worker", is_own_work=True
             )
         if time.monotonic() < self.settlement.postponed_until + RETURN_MARGIN:
-            can_start = not any(queue.cannot_start and queue.subscription.executors for queue in queues)
+            can_start = not any(queue.start_error and queue.subscription.executors for queue in queues)
             return DrainPending(
                 "jobs are postponed for a limit, or until they can run in isolation", is_own_work=can_start
             )

@@ -88,6 +88,12 @@ class HistoryRecorder:
         if has_thread:
             self._thread.start()
 
+    def reload(self, queues: Mapping[str, RecordOptions], release: str) -> None:
+        """Takes the options and the release of new code. Other queues keep their options, since they may still
+        run."""
+        self.queues = {**self.queues, **queues}
+        self.release = release
+
     def record(
         self,
         events: Sequence[Delivery],

@@ -43,7 +43,6 @@ class Cycle:
         missed_ticks: MissedTicks,
         holds: Holds,
     ) -> None:
-        self.arrivals: set[str] = set()  # the queues that have delivered since the watchdog's last check
         self.turns = 0  # grows whenever events arrive, or one gets its turn
         self._queues = queues
         self._active = active
@@ -53,6 +52,7 @@ class Cycle:
         self._holds = holds
         # The queues that admitted events in this iteration of the loop.
         self._queues_to_feed: dict[str, QueueState] = {}
+        self._delivering_queues: set[str] = set()
 
     # 1. Receive
 
@@ -65,11 +65,12 @@ class Cycle:
             if queue is None or queue.name != delivery.queue:
                 queue = self._queues[delivery.queue]
                 self._active.add(queue)
-                self.arrivals.add(queue.name)
+                self._delivering_queues.add(queue.name)
             event = self._in_flight.register(delivery)
             # An event in any other state has run here before a connection was lost.
             is_new = event.state is InFlightState.WAITING
-            delivery.is_unstarted = is_new and queue.gate.has_rate
+            if is_new and queue.gate.has_rate:
+                event.refund_rate()  # The gate takes this back when it lets the event start.
             if is_new and delivery.is_duplicate and h.BURYING not in delivery.message.headers:
                 self._settlement.drop_duplicate(event, delivery.replaced_by)
             elif is_new and self._in_flight.is_abandoned(event):
@@ -183,6 +184,18 @@ class Cycle:
         """
         self._holds.begin(queue, events, outcome)
         self._settlement.settle(events, outcome)
+
+    # Signs of life, for the watchdog
+
+    def take_delivering_queues(self) -> set[str]:
+        """Returns the names of the queues that have delivered since the previous call."""
+        names = self._delivering_queues
+        self._delivering_queues = set()
+        return names
+
+    def has_delivered(self, queue: str) -> bool:
+        """Returns whether the queue has delivered since ``take_delivering_queues`` was last called."""
+        return queue in self._delivering_queues
 
 
 def _reason_for_newer_code(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:

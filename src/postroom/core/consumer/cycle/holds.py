@@ -1,8 +1,9 @@
 """Carries out ``Retry(hold=True)``: the other events of a key, or of a queue, wait as long as the retry.
 
-A ``HoldingSession`` keeps them from all consumers, so this one only gives back what it has prefetched. On
-RabbitMQ this consumer keeps the hold itself, and leaves the events in the broker, which limits how long they may be
-in hand: it postpones those of a held key, and unsubscribes from a held queue.
+A broker that can store a *hold* keeps those events from all consumers, so this one only gives back what it has
+prefetched. Otherwise, as on RabbitMQ, this consumer keeps the hold itself. It cannot keep the events too, because the
+broker limits how long they may stay unacknowledged. So it postpones those of a held key, and unsubscribes from a held
+queue.
 """
 
 import asyncio
@@ -16,22 +17,28 @@ from postroom.brokers.session import HoldingSession, Session
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import format_run_time
-from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
-from postroom.core.consumer.timers import Timers
+from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Done, Failed
 
+from .local_holds import LocalHolds
+from .recalls import Recalls
 from .settlement import Settlement
 
 log = logging.getLogger("postroom")
 
+WHOLE_QUEUE: Final = QUEUE  # stands in place of a key if all events of a queue are held
 MIN_DELAY: Final = 0.001  # seconds; a hold that ends sooner postpones no event
-IN_HAND_SHARE: Final = 1 / 3
-"""The events of a held ordering key stay in hand, so its hold lasts at most this part of the broker's timeout."""
+MAX_TIMEOUT_SHARE: Final = 1 / 3
+"""Postponing would reorder the events of a key of ``order_by``, so these stay in this consumer. Their hold therefore
+lasts at most this part of the broker's timeout for acknowledgements."""
 
 
 class Holds:
-    """The holds that one consumer knows of. It calls ``unsubscribe`` with a queue that it holds itself, and
-    ``subscribe`` when that hold ends. ``executors`` is None if handlers run in this process."""
+    """Begins the holds that handlers ask for, and follows those that the broker reports.
+
+    It calls ``unsubscribe`` with a queue that it holds itself, and ``subscribe`` when that hold ends. ``executors``
+    is None if handlers run in this process.
+    """
 
     def __init__(
         self,
@@ -41,147 +48,136 @@ class Holds:
         unsubscribe: Callable[[QueueState], None],
         subscribe: Callable[[QueueState], None],
     ) -> None:
-        self.local_rules: dict[str, KeyRules] = {}
-        """The rules of queues whose keys the broker is not told, as in a test. This consumer holds those itself."""
         self._session = session
         self._settlement = settlement
-        self._executors = executors
         self._unsubscribe = unsubscribe
         self._subscribe = subscribe
-        # The ends of the holds that only this consumer keeps, by line.
-        self._local_holds: dict[QueueState, Timers] = {}
-        # The loop's time at which the broker's hold of a queue ends.
-        self._broker_hold_ends: dict[QueueState, float] = {}
-        self._recalled_events: set[InFlightEvent] = set()  # executors will give these back
+        self._recalls = Recalls(executors)
+        self._local_holds = LocalHolds(self._on_local_hold_ended)
+        self._reported_ends: dict[
+            QueueState, float
+        ] = {}  # the loop's time at which the broker's hold of a queue ends
+        self._hidden_rules: dict[str, KeyRules] = {}
 
     def begin(self, queue: QueueState, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
         """Begins the hold that an outcome asks for, if any. Call it before the events are settled."""
         if not isinstance(outcome, Failed) or not outcome.hold:
             return
         (event,) = events
-        line = QUEUE if outcome.hold == "queue" else self._find_line(queue, event)
-        seconds = outcome.after
-        if isinstance(self._session, HoldingSession) and (line == QUEUE or queue.name not in self.local_rules):
-            self._session.hold(event.delivery, seconds, whole_queue=line == QUEUE)
-            self._give_back_line(queue, line)
-        elif line == QUEUE:
-            if not self.keeps_queue(queue):
-                self._log_hold(queue, seconds)
-            self._hold_locally(queue, line, seconds)
-            self._unsubscribe(queue)
-            self._give_back_line(queue, line)
+        key = WHOLE_QUEUE if outcome.hold == "queue" else self._find_key(queue, event)
+        is_known_to_broker = key == WHOLE_QUEUE or queue.name not in self._hidden_rules
+        if isinstance(self._session, HoldingSession) and is_known_to_broker:
+            self._session.hold(event.delivery, outcome.after, whole_queue=key == WHOLE_QUEUE)
+            self.give_back(queue, partial(self._has_key, queue, key))
+        elif key == WHOLE_QUEUE:
+            self._hold_queue_locally(queue, outcome.after)
         else:
-            limit = self._session.in_hand_limit
-            if limit is not None and queue.gate.keeps_place(event):
-                seconds = min(seconds, IN_HAND_SHARE * limit.seconds)
-            self._hold_locally(queue, line, seconds)
-            predicate = partial(self._is_in_line, queue, line)
-            self._recall(queue, predicate)
-            for waiting_event in queue.waiting.withdraw(predicate):
-                self._postpone(queue, waiting_event, seconds)
+            self._hold_key_locally(queue, event, outcome.after)
+
+    def seconds_left(self, queue: QueueState) -> float:
+        """Returns for how long the whole queue is still held, or 0."""
+        if queue in self._reported_ends:
+            return max(0.0, self._reported_ends[queue] - asyncio.get_running_loop().time())
+        return self._local_holds.seconds_left(queue, WHOLE_QUEUE)
+
+    # The holds that the broker stores
+
+    def note_reported(self, queue: QueueState, seconds: float) -> None:
+        """Follows a hold of the whole queue that the broker has stored, for this consumer or another."""
+        if queue not in self._reported_ends:
+            _log_hold(queue, seconds)
+        self._reported_ends[queue] = asyncio.get_running_loop().time() + seconds
+        self.give_back(queue)
+
+    def forget_reported(self, queue: QueueState) -> bool:
+        """Forgets the hold that the broker has reported, and returns whether there was one."""
+        return self._reported_ends.pop(queue, None) is not None
+
+    # The holds that this consumer keeps
+
+    def _hold_queue_locally(self, queue: QueueState, seconds: float) -> None:
+        if not self.keeps_queue(queue):
+            _log_hold(queue, seconds)
+        self._local_holds.hold(queue, WHOLE_QUEUE, seconds)
+        self._unsubscribe(queue)
+        self.give_back(queue)
+
+    def _hold_key_locally(self, queue: QueueState, event: InFlightEvent, seconds: float) -> None:
+        broker_timeout = self._session.in_hand_limit
+        if broker_timeout is not None and queue.gate.keeps_place(event):
+            seconds = min(seconds, MAX_TIMEOUT_SHARE * broker_timeout.seconds)
+        key = self._find_key(queue, event)
+        self._local_holds.hold(queue, key, seconds)
+        has_key = partial(self._has_key, queue, key)
+        self._recalls.recall(queue.name, has_key)
+        for waiting_event in queue.waiting.withdraw(has_key):
+            self._postpone(queue, waiting_event, seconds)
+
+    def keeps_queue(self, queue: QueueState) -> bool:
+        """Returns whether this consumer holds the whole queue itself, and so must not subscribe to it."""
+        return queue in self._local_holds.queues and self._local_holds.is_held(queue, WHOLE_QUEUE)
 
     def postpone_if_held(self, queue: QueueState, event: InFlightEvent) -> bool:
         """Postpones an unstarted event if this consumer holds its key. Returns whether it does."""
-        if queue not in self._local_holds:
+        if queue not in self._local_holds.queues:
             return False
-        seconds = self._local_seconds_left(queue, self._find_line(queue, event))
+        seconds = self._local_holds.seconds_left(queue, self._find_key(queue, event))
         if seconds < MIN_DELAY or self.keeps_queue(queue):
             return False
         self._postpone(queue, event, seconds)
         return True
 
-    def without_recalled(self, queues: Mapping[str, QueueState], events: list[InFlightEvent]) -> list[InFlightEvent]:
-        """Takes the events that an executor has given back. Sends those away that a hold has recalled, and returns
-        the others."""
-        other_events = []
-        for event in events:
-            queue = queues[event.delivery.queue]
-            if event not in self._recalled_events or not event.is_delivery_valid or event.cancelled is not None:
-                other_events.append(event)
-            elif not self.postpone_if_held(queue, event):
-                self._settlement.give_back([event, *queue.gate.withdraw_followers(event)])
-        self._recalled_events.difference_update(events)
-        return other_events
-
-    # Whole queues
-
-    def reported(self, queue: QueueState, seconds: float) -> None:
-        """Follows a hold of the whole queue that the broker has stored, for this consumer or another."""
-        if queue not in self._broker_hold_ends:
-            self._log_hold(queue, seconds)
-        self._broker_hold_ends[queue] = asyncio.get_running_loop().time() + seconds
-        self._give_back_line(queue, QUEUE)
-
-    def forget(self, queue: QueueState) -> bool:
-        """Forgets the hold that the broker has reported, and returns whether there was one."""
-        return self._broker_hold_ends.pop(queue, None) is not None
-
-    def keeps_queue(self, queue: QueueState) -> bool:
-        """Returns whether this consumer holds the whole queue itself, and so must not subscribe to it."""
-        return queue in self._local_holds and QUEUE in self._local_holds[queue]
-
-    def seconds_left(self, queue: QueueState) -> float:
-        """Returns for how long the whole queue is still held, or 0."""
-        if queue in self._broker_hold_ends:
-            return max(0.0, self._broker_hold_ends[queue] - asyncio.get_running_loop().time())
-        return self._local_seconds_left(queue, QUEUE)
-
-    def _log_hold(self, queue: QueueState, seconds: float) -> None:
-        log.info(
-            "%s is held for %s, because a job has raised Retry with a hold", queue.name, format_run_time(seconds)
-        )
-
-    # The events that have not started
-
-    def _find_line(self, queue: QueueState, event: InFlightEvent) -> str:
-        """Returns the name of the line that a hold by this event stops: that of its key, or ``QUEUE`` for all."""
-        rules = self.local_rules.get(queue.name, queue.declaration.keys)
-        if rules is None:
-            return QUEUE
-        return rules.held_line(event.delivery.message.headers)
-
-    def _is_in_line(self, queue: QueueState, line: str, event: InFlightEvent) -> bool:
-        return line == QUEUE or self._find_line(queue, event) == line
-
-    def _give_back_line(self, queue: QueueState, line: str) -> None:
-        """Returns the line's unstarted events to the broker."""
-        self.give_back(queue, partial(self._is_in_line, queue, line))
-
-    def give_back(self, queue: QueueState, predicate: Callable[[InFlightEvent], bool]) -> None:
-        """Returns the selected events to the broker unless they have started, also those that executors have."""
-        self._recall(queue, predicate)
-        self._settlement.give_back(queue.withdraw(predicate))
-
-    def _recall(self, queue: QueueState, predicate: Callable[[InFlightEvent], bool]) -> None:
-        """Asks the executors to give back the selected events that they have not started, and warns those that
-        have started."""
-        if self._executors is not None:
-            self._executors.warn_of_pause(queue.name, predicate)
-            self._recalled_events = {event for event in self._recalled_events if event.state is InFlightState.RUNNING}
-            self._recalled_events.update(self._executors.recall_unstarted(queue.name, predicate))
-
     def _postpone(self, queue: QueueState, event: InFlightEvent, seconds: float) -> None:
-        event.state = InFlightState.WAITING
+        event.wait_again()
         if not queue.gate.delay_here(event, seconds):
             self._settlement.postpone(event, seconds)
 
-    # The holds that only this consumer keeps
-
-    def _hold_locally(self, queue: QueueState, line: str, seconds: float) -> None:
-        """Holds the line for ``seconds``, unless it is already held for longer."""
-        if seconds > self._local_seconds_left(queue, line):
-            timers = self._local_holds.setdefault(queue, Timers())
-            timers.cancel(line)
-            timers.at(line, seconds, partial(self._end_local_hold, queue, line))
-
-    def _local_seconds_left(self, queue: QueueState, line: str) -> float:
-        if queue not in self._local_holds or line not in self._local_holds[queue]:
-            return 0.0
-        return max(0.0, self._local_holds[queue][line].when() - asyncio.get_running_loop().time())
-
-    def _end_local_hold(self, queue: QueueState, line: str) -> None:
-        if not self._local_holds[queue]:
-            del self._local_holds[queue]
-        if line == QUEUE:
+    def _on_local_hold_ended(self, queue: QueueState, key: str) -> None:
+        if key == WHOLE_QUEUE:
             log.info("%s is no longer held", queue.name)
             self._subscribe(queue)
+
+    # The prefetched events that must not start
+
+    def give_back(self, queue: QueueState, predicate: Callable[[InFlightEvent], bool] = lambda _: True) -> None:
+        """Returns the selected events to the broker unless they have started. Those that wait in an executor follow
+        through ``without_recalled``."""
+        self._recalls.recall(queue.name, predicate)
+        self._settlement.give_back(queue.withdraw(predicate))
+
+    def without_recalled(self, queues: Mapping[str, QueueState], events: list[InFlightEvent]) -> list[InFlightEvent]:
+        """Takes the events that an executor has given back. Those that this class has recalled are postponed, or
+        returned to the broker. Returns the others."""
+        other_events = []
+        for event in events:
+            queue = queues[event.delivery.queue]
+            was_recalled = self._recalls.take(event)
+            if not was_recalled or not event.is_delivery_valid or event.cancelled is not None:
+                other_events.append(event)
+            elif not self.postpone_if_held(queue, event):
+                self._settlement.give_back([event, *queue.gate.withdraw_followers(event)])
+        return other_events
+
+    # Keys
+
+    def note_keys_hidden(self, queue: str, rules: KeyRules) -> None:
+        """Notes that the queue has the keys of these ``rules``, although it is declared to the broker without them,
+        as ``drain()`` does. The broker then cannot hold a key, so this consumer does."""
+        self._hidden_rules[queue] = rules
+
+    def note_keys_declared(self, queue: str) -> None:
+        self._hidden_rules.pop(queue, None)
+
+    def _find_key(self, queue: QueueState, event: InFlightEvent) -> str:
+        """Returns the key that this event would hold: its outermost one, or ``WHOLE_QUEUE`` if it has none."""
+        rules = self._hidden_rules.get(queue.name, queue.declaration.keys)
+        if rules is None:
+            return WHOLE_QUEUE
+        return rules.held_line(event.delivery.message.headers)
+
+    def _has_key(self, queue: QueueState, key: str, event: InFlightEvent) -> bool:
+        return key == WHOLE_QUEUE or self._find_key(queue, event) == key
+
+
+def _log_hold(queue: QueueState, seconds: float) -> None:
+    log.info("%s is held for %s, because a job has raised Retry with a hold", queue.name, format_run_time(seconds))

@@ -116,7 +116,7 @@ class OutcomeLog:
     def _failures_for_update(self, delivery: Delivery) -> FailureTracker:
         """Returns the failures of the event's queue for an update, which the next record of the metrics stores."""
         failures = self._queues[delivery.queue].failures
-        self._log.metrics.failures[delivery.queue] = failures
+        self._log.metrics.include_failures(delivery.queue, failures)
         return failures
 
 

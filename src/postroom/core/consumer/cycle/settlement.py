@@ -174,7 +174,7 @@ class Settlement:
                 self.give_back(queue_events)
                 continue
             for event in queue_events:
-                event.state = InFlightState.WAITING
+                event.wait_again()
             if alone:  # Suspects run in isolation, before all other events.
                 queue.add_suspects(queue_events)
             else:
@@ -228,7 +228,7 @@ class Settlement:
         """Returns an event that has not run to its place in the broker, where its cost rate can now count it."""
         headers = event.delivery.message.headers
         headers = h.rescheduled(headers, cost=cost, put_off=h.number(headers, h.PUT_OFF) + 1)
-        event.keeps_place = True
+        event.keep_place()
         self._carry_out(event, RescheduleVerdict(headers, 0.0))
 
     def settle_crash(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
@@ -273,8 +273,7 @@ class Settlement:
         """Counts a crash for an event whose start was recorded, and settles it if it was cancelled or has
         reached ``max_crashes``. Otherwise pass it to ``wait_again``, so that its handler learns of the crash at once.
         With ``is_cut_off``, the history names the shutdown instead of the ``cause``."""
-        message = event.delivery.message
-        crashes = h.number(message.headers, h.CRASHES) + 1
+        crashes = h.number(event.delivery.message.headers, h.CRASHES) + 1
         if event.cancelled is not None or crashes >= self.retry_options(event).max_crashes:
             self.settle_crash(event, cause, seconds)
             return
@@ -284,7 +283,7 @@ class Settlement:
         # Only its handler knows whether it runs again.
         log.warning("job %s was interrupted: %s", describe_event(event.delivery), error)
         self._outcomes.count_failure(event.delivery, f"a crash: {error}")
-        message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: error}
+        event.add_headers({h.CRASHES: crashes, h.LAST_ERROR: error})
 
     def take_back(self, events: Sequence[InFlightEvent], alone: bool) -> list[QueueState]:
         """Does what ``wait_again`` does, for events that an executor has given back. Those that a shutdown has
@@ -372,7 +371,7 @@ class Settlement:
             queue = self._queues[event.delivery.queue]
             queue.gate.note_returned(event)
             if event.is_start_recorded:
-                event.keeps_place = True
+                event.keep_place()
                 self._carry_out(event, RescheduleVerdict(h.rescheduled(event.delivery.message.headers), 0.0))
                 continue
             if event.is_start_noted or queue.suspects.is_remembered(event):
@@ -395,8 +394,7 @@ class Settlement:
     def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
         """Marks the event as settled, and acknowledges, reschedules or buries it as the verdict says. If the event is
         a request, sends ``reply`` first."""
-        event.state = InFlightState.SETTLED
-        event.verdict = verdict
+        event.settle(verdict)
         if reply is not None and h.REPLY_TO in event.delivery.message.headers:
             self.tasks.start(self._send_reply(event, reply))
         else:
@@ -426,7 +424,7 @@ class Settlement:
         if not event.is_delivery_valid:
             self._keep_for_redelivery(event, verdict)
         elif isinstance(verdict, BuryVerdict) and h.UNRECORDED in verdict.headers:
-            event.verdict = None
+            event.withhold_verdict()
             self.tasks.start(self._record_ending(event, verdict))
         elif isinstance(verdict, AckVerdict):
             self._acknowledge([event])
@@ -442,14 +440,10 @@ class Settlement:
 
     def _retry_here(self, event: InFlightEvent, verdict: RescheduleVerdict) -> None:
         """Holds the event until its retry, and notes its counts and its time for the next consumer."""
-        delivery = event.delivery
         headers = verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}
-        delivery.message = structs.replace(delivery.message, headers=headers)
-        delivery.returns = 0  # as for a copy
-        event.state = InFlightState.WAITING
-        event.is_start_noted = False
+        event.wait_for_retry(headers)
         self._get_gate(event).delay_here(event, verdict.delay)
-        self.tasks.start(self._session.note(delivery, headers))
+        self.tasks.start(self._session.note(event.delivery, headers))
 
     async def _record_ending(self, event: InFlightEvent, verdict: BuryVerdict) -> None:
         """Has the event's ending recorded, and then buries or discards it. Meanwhile the event has no verdict, which
@@ -521,7 +515,7 @@ class Settlement:
         if self._get_gate(event).retries_in_broker(event):  # Any consumer must be able to find the retry's time.
             headers = headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}
         if h.NEWER_SINCE in headers:  # An event that waits for newer code has used no rate.
-            delivery.is_unstarted = True
+            event.refund_rate()
         self.delayed_ticks.add(delivery.queue, delivery.message.id, verdict.delay)
         if event.keeps_place:
             return await self._session.put_back(delivery, headers)
@@ -540,8 +534,7 @@ class Settlement:
         self._carry_out(event, postponement)
 
     def _keep_for_redelivery(self, event: InFlightEvent, verdict: Verdict) -> None:
-        event.state = InFlightState.SETTLED
-        event.verdict = verdict
+        event.settle(verdict)
         self._in_flight.remember(event)
 
     # Background tasks
@@ -549,24 +542,23 @@ class Settlement:
     async def note_start(self, event: InFlightEvent) -> None:
         """Records at the broker that a redelivered event is about to start. If this consumer dies, the event becomes
         a suspect."""
-        event.is_start_noted = True
+        event.note_suspicious_start()
         await self._session.note(event.delivery, event.delivery.message.headers | {h.STARTED: True})
 
     async def note_alone(self, event: InFlightEvent) -> None:
         """Records at the broker that a suspect is about to run as the only event. Only then can the suspect be blamed
         if this consumer dies."""
-        event.is_start_noted = True
+        event.note_suspicious_start()
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
-            event.delivery.message.headers = headers
+            event.replace_headers(headers)
 
     async def note_accompanied(self, event: InFlightEvent) -> None:
         """Records at the broker that other events may run beside a suspect. If this consumer dies, the suspect is not
         blamed, but gets the next one to itself."""
-        event.is_start_noted = True
-        delivery = event.delivery
-        delivery.message.headers = delivery.message.headers | {h.SUSPECT: True, h.NEEDS_WORKER: delivery.returns + 1}
-        await self._session.note(delivery, delivery.message.headers)
+        event.note_suspicious_start()
+        event.add_headers({h.SUSPECT: True, h.NEEDS_WORKER: event.delivery.returns + 1})
+        await self._session.note(event.delivery, event.delivery.message.headers)
 
     async def finish_before_exit(self, seconds: float) -> None:
         """Waits up to ``seconds`` for the background tasks. For the last ``STORING_TIME``, burials no longer wait for

@@ -58,7 +58,7 @@ class Gate:
     """Whether the broker must learn of every change of the prefetch, however small."""
 
     def __init__(self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None]) -> None:
-        self.demand: KeyDemand | None = None  # what the subscription has last asked of the broker
+        self._announced_demand: KeyDemand | None = None  # what the subscription has last asked of the broker
         self._queue = queue
         self._on_turn = on_turn
 
@@ -191,6 +191,9 @@ class Gate:
     def must_announce(self, demand: KeyDemand) -> bool:
         """Returns whether the broker must learn of this demand, even if the prefetch stays."""
         return False
+
+    def note_announced(self, demand: KeyDemand | None) -> None:
+        self._announced_demand = demand
 
     def may_have_surplus(self, target: int, current: int) -> bool:
         """Returns whether to offer events to other consumers when the prefetch changes from ``current`` to

@@ -187,7 +187,7 @@ class KeyedGate(Gate):
         if queue.declaration.prefetch is not None:
             return KeyDemand(rules, queue.capacity.slots, queue.declaration.prefetch, is_strict=True)
         followers = prefetch.follower_count(queue.timing.mean)
-        announced_followers = 0 if self.demand is None else self.demand.followers
+        announced_followers = 0 if self._announced_demand is None else self._announced_demand.followers
         # A small change is not worth a request to the broker.
         if announced_followers // 2 < followers < 2 * announced_followers:
             followers = announced_followers
@@ -260,7 +260,7 @@ class BrokerLines(KeyedGate):
         self._has_run_time_rate = False
         self.change(self._declaration)
         for event in events:
-            event.delivery.is_unstarted = False  # Only a paced start would clear this.
+            event.use_rate()  # Without a rate, their starts will not do this.
 
     def find_rate_surplus(self, started_events: list[InFlightEvent]) -> set[InFlightEvent] | None:
         if self._limits is None:
@@ -305,7 +305,7 @@ class BrokerLines(KeyedGate):
         )
 
     def must_announce(self, demand: KeyDemand) -> bool:
-        return demand != self.demand
+        return demand != self._announced_demand
 
     def may_have_surplus(self, target: int, current: int) -> bool:
         return target <= current // 2  # Followers exceed the prefetch anyway.

@@ -152,7 +152,7 @@ class RateLimits:
     def count_start(self, event: InFlightEvent) -> None:
         """Counts the event's start against the rate limits."""
         now = time.monotonic()
-        event.delivery.is_unstarted = False
+        event.use_rate()
         if len(self._next_starts) > MAX_KEYS:
             self._next_starts = {pace: start_at for pace, start_at in self._next_starts.items() if start_at > now}
         cost = self._cost(event)
@@ -191,7 +191,7 @@ class RateLimits:
                     surplus.add(event)
                 room[pace] -= seconds
         for event in surplus:
-            event.delivery.is_unstarted = False  # The late start has used its share of the rate.
+            event.use_rate()  # The late start has used its share of the rate.
         return surplus
 
     def has_room(self, suspect: InFlightEvent, running: Iterable[InFlightEvent]) -> bool:

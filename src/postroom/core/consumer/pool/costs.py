@@ -28,13 +28,16 @@ class CostMeter:
 
     def __init__(self, costs: defaultdict[str, Cost]) -> None:
         self.active_queues: defaultdict[ExecutorProcess, set[str]] = defaultdict(set)
-        """The queues whose events each executor has held since it was last measured. The pool adds to them."""
+        """The queues whose events each executor has held since it was last measured."""
         self._costs = costs
         self._meters: dict[ExecutorProcess, _ExecutorMeter] = {}
         self._due_at = 0.0
 
     def note_ready(self, executor: ExecutorProcess) -> None:
         self._meters[executor] = _ExecutorMeter(executor, self._costs)
+
+    def note_events_sent(self, executor: ExecutorProcess, queue: str) -> None:
+        self.active_queues[executor].add(queue)
 
     def note_failure(self, queue: str, seconds: float) -> None:
         self._costs[queue].failed_seconds += seconds

@@ -99,6 +99,7 @@ class Dispatcher:
         self._virtual_clock = 0.0
         self._last_turns = dict.fromkeys(self._competing_queues, 0)
         self._turn_numbers = count(1)
+        self._sent_at = dict.fromkeys(self._queues_by_name, time.monotonic())
         self._weights = {queue.name: weight(queue.declaration.priority) for queue in queues}
         self._prioritized_queues = {queue for queue in queues if queue.declaration.priority}
         self._priority_turns = PriorityTurns()
@@ -126,6 +127,10 @@ class Dispatcher:
 
     def serves(self, queue: QueueState) -> bool:
         return queue.name in self._queues_by_name
+
+    def last_sent_at(self, queue: QueueState) -> float:
+        """Returns the monotonic time at which events of the queue were last sent, or else this dispatcher began."""
+        return self._sent_at[queue.name]
 
     def add_run_time(self, queue: QueueState, seconds: float) -> None:
         """Adds ``seconds`` to the queue's run time, which decides its rank when queues compete."""
@@ -241,8 +246,8 @@ class Dispatcher:
         surplus = max(0, -spare_slots)  # The queue gives up so many slots as their events end.
         if max_new_slots is not None:
             spare_slots = min(spare_slots, max_new_slots)
-        if queue.former is not None:
-            spare_slots -= queue.former.workload.slots.get(name, 0)
+        if queue.blocked_executor is not None:
+            spare_slots -= queue.blocked_executor.workload.slots.get(name, 0)
         offers = []
         for candidate in self._find_candidates(queue):
             workload = candidate.executor.workload
@@ -288,7 +293,7 @@ class Dispatcher:
             self._run_time[queue.name] = self._virtual_clock
             self._last_turns[queue.name] = next(self._turn_numbers)
             self._priority_turns.took_turn(queue.declaration.priority)
-        queue.timing.served_at = time.monotonic()
+        self._sent_at[queue.name] = time.monotonic()
         self._send_events(best_offer.executor, queue, events, best_offer.slots)
         self._size.count_slots()
         return True

@@ -122,7 +122,7 @@ class ExecutorPool:
         )
         self._separation = QueueSeparator(self, self._members, queues)
         self._slot_offers = SlotOffers(executors, active, subscriptions, settlement)
-        self._dispatcher = self._create_dispatcher([])
+        self._dispatch_for([])
         self._timers = Timers()
 
     @property
@@ -162,15 +162,15 @@ class ExecutorPool:
                 reports_database_use=plan.reports_database_use,
             )
 
-    def _create_dispatcher(self, declarations: list[QueueDeclaration]) -> Dispatcher:
+    def _dispatch_for(self, declarations: list[QueueDeclaration]) -> None:
+        """Gives these queues their slots, and replaces the dispatcher and the rebalancer with ones for them."""
+
         def feed_later(queue: QueueState, seconds: float) -> None:
             self._timers.at(f"feed {queue.name}", seconds, self.feed)
 
         queues = [self._queues[declaration.name] for declaration in declarations]
-        for queue, declaration in zip(queues, declarations, strict=True):
-            queue.declaration = declaration
         self.size.serve(queues, self._members.executors)
-        return Dispatcher(
+        self._dispatcher = Dispatcher(
             self.size,
             queues,
             self._active_queues,
@@ -179,16 +179,19 @@ class ExecutorPool:
             feed_later,
             self._room_beside_suspects,
         )
+        self._rebalancer = Rebalancer(
+            self.size, self._dispatcher, self._members.executors, self._active_queues, self._subscriptions
+        )
 
     def serve(self) -> None:
         """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
         unsubscribes until one is."""
         self.serving = True
-        self._dispatcher = self._create_dispatcher(self.declarations)
+        self._dispatch_for(self.declarations)
         for queue in self.served:
-            queue.pool = self
+            queue.join(self)
             # A queue that has just moved here stays subscribed: on RabbitMQ, returned events would lose their order.
-            if not self._members.accepts_events and queue.former is None:
+            if not self._members.accepts_events and queue.blocked_executor is None:
                 self._subscriptions.unsubscribe(queue)
         if self._members.accepts_events:
             self._subscribe()
@@ -196,11 +199,11 @@ class ExecutorPool:
         self._check_soon()
 
     def _subscribe(self) -> None:
-        recovered_names = [queue.name for queue in self.served if queue.cannot_start]
+        recovered_names = [queue.name for queue in self.served if queue.start_error]
         if recovered_names:
             log.warning("%s can start again, because the earlier error is gone", ", ".join(recovered_names))
         for queue in self.served:
-            queue.cannot_start = ""
+            queue.note_started()
             self._subscriptions.subscribe(queue, self.size.ceiling(queue.declaration).executors)
 
     def stop(self) -> list[ExecutorProcess]:
@@ -251,7 +254,7 @@ class ExecutorPool:
                 log.info("the worker's process %d is replaced, because a job was interrupted in it", executor.pid)
                 self._members.replace_now(executor)
             case DebuggerStarted():
-                executor.workload.is_debugged = True
+                executor.workload.note_debugger()
                 executor.end()  # The next check starts its successor.
             case ThreadHazard(text):
                 self._log.thread_hazard(text)
@@ -283,14 +286,12 @@ class ExecutorPool:
     def _handle_outcome(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
         """Settles the events of an outcome, and updates everything that depends on their run time and memory."""
         queue = self._queues[outcome.queue]
-        executor.workload.memory = max(executor.workload.memory, outcome.memory)
-        events = executor.workload.take(outcome.places)
+        events = executor.workload.finish(outcome)
         self._cycle.settle(queue, events, outcome)
         if isinstance(outcome, Failed) and outcome.has_done_no_work:
             queue.timing.add_paused(outcome.seconds)
         else:
             queue.timing.add(outcome.seconds, events)
-        executor.workload.finished_counts[outcome.queue] += len(outcome.places)
         self._dispatcher.add_run_time(queue, outcome.seconds)
         self.size.record_outcome(queue, outcome)
         self._subscriptions.update_prefetch(queue)
@@ -313,7 +314,7 @@ class ExecutorPool:
 
     def _handle_ready(self, executor: ExecutorProcess) -> None:
         was_accepting_events = self._members.accepts_events
-        executor.ready = True
+        executor.note_ready()
         self._costs.note_ready(executor)
         self._members.note_successful_start()
         self._log.executor_started(self.names)
@@ -348,7 +349,7 @@ class ExecutorPool:
         leaving_queues = [declaration for declaration in self.declarations if declaration.name in moves]
         self.declarations = [declaration for declaration in self.declarations if declaration.name not in moves]
         if self.serving:
-            self._dispatcher = self._create_dispatcher(self.declarations)
+            self._dispatch_for(self.declarations)
         self._split(leaving_queues, moves)
         for executor in self._all_executors():
             for name in moves:
@@ -419,12 +420,11 @@ class ExecutorPool:
         """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. Also
         schedules the checks of time limits, and recycles the executor if that is due."""
         gets_main_thread = self.size.plan.offers_main_thread and not executor.workload.events
-        work = executor.workload.assign(queue.name, events, slots)
-        self._costs.active_queues[executor].add(queue.name)
-        work.is_exclusive = self.size.is_exclusive(queue)
-        work.on_main_thread = gets_main_thread or work.is_exclusive
-        if work.is_exclusive:
-            executor.workload.exclusive_queues.add(queue.name)
+        is_exclusive = self.size.is_exclusive(queue)
+        work = executor.workload.assign(
+            queue.name, events, slots, on_main_thread=gets_main_thread or is_exclusive, is_exclusive=is_exclusive
+        )
+        self._costs.note_events_sent(executor, queue.name)
         self._cycle.dispatch(queue, events, executor, work, self._take_back_unsent)
         self._check_soon()
         if queue.declaration.recycle_events is not None:
@@ -445,9 +445,7 @@ class ExecutorPool:
         self._costs.measure_if_due()
         if self.serving:
             self._resize(lag)
-            Rebalancer(
-                self.size, self._dispatcher, self._members.executors, self._active_queues, self._subscriptions
-            ).run()
+            self._rebalancer.run()
             self._slot_offers.check(self.size, self._dispatcher, self._members.executors)
         self._members.end_replaced()
         for executor in self._all_executors():
@@ -486,9 +484,6 @@ class ExecutorPool:
         if not executor.is_quarantine:
             self._separation.forget(executor)
             self._members.remove(executor)
-        for queue in self._queues.values():
-            if queue.former is executor:
-                queue.former = None
         queues_to_feed = self._quarantine.handle_exit(executor, cause)
         if not self.stopping:
             self._recover_from_exit(executor, cause, was_unused=was_unused)

@@ -5,6 +5,7 @@ import logging
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from postroom.base.text.advice import own_executor
 from postroom.core.consumer.planning.plan import Move, MoveReason
@@ -29,36 +30,37 @@ class HandlerStarts:
         self.first_result: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
         self._pool = pool
         self._queues = queues
+        self._starting_queues: WeakKeyDictionary[ExecutorProcess, str] = WeakKeyDictionary()
         self._timers = Timers()
 
     def note_starting(self, executor: ExecutorProcess, name: str) -> None:
         """Notes that the handler of the queue ``name`` is starting, or that none is if ``name`` is empty."""
-        executor.starting_queue = name
+        self._starting_queues[executor] = name
         timer = f"slow start {executor.pid}"
         self._timers.cancel(timer)
         if name:
-            self._timers.at(timer, SLOW_START, partial(self._log_slow_start, executor))
+            self._timers.at(timer, SLOW_START, partial(self._log_slow_start, executor, name))
 
-    def _log_slow_start(self, executor: ExecutorProcess) -> None:
+    def _log_slow_start(self, executor: ExecutorProcess, name: str) -> None:
         """Logs the handler that is still starting. The other queues are not moved, because those of their handlers
         that have started may hold a port or a lock."""
         if self._pool.stopping or executor.stopping or executor.status is not None:
             return
         text = (
-            f"the startup code of {executor.starting_queue} is still running after {SLOW_START:g} s, so the queue's "
-            "jobs cannot start yet"
+            f"the startup code of {name} is still running after {SLOW_START:g} s, so the queue's jobs cannot start "
+            "yet"
         )
-        other_names = [name for name in self._pool.names if name != executor.starting_queue]
-        if not other_names or executor.is_quarantine or executor.starting_queue not in self._pool.names:
+        other_names = [other_name for other_name in self._pool.names if other_name != name]
+        if not other_names or executor.is_quarantine or name not in self._pool.names:
             log.warning("%s", text)
         else:
-            traits = [queue.traits for queue in self._pool.declarations if queue.name == executor.starting_queue]
+            traits = [queue.traits for queue in self._pool.declarations if queue.name == name]
             log.warning("%s. It also holds up %s%s", text, abbreviate_names(other_names), own_executor(traits))
 
     def handle_exit(self, executor: ExecutorProcess, reason: str) -> None:
         """Handles an executor that has died while it started. That counts as an error of the handler that was
         starting, or of all handlers if none was."""
-        name = executor.starting_queue
+        name = self._starting_queues.get(executor, "")
         if not name or self._pool.must_keep(name):
             self.record_failures(dict.fromkeys(self._pool.names, reason))
         elif name in self._pool.names:  # Otherwise the queue has already moved.
@@ -101,8 +103,8 @@ class HandlerStarts:
         names_by_new_reason: dict[str, list[str]] = {}
         for name, reason in reasons.items():
             queue = self._queues[name]
-            if reason != queue.cannot_start:
-                queue.cannot_start = reason
+            if reason != queue.start_error:
+                queue.note_start_error(reason)
                 names_by_new_reason.setdefault(reason, []).append(name)
         for reason, names in names_by_new_reason.items():
             log.error(

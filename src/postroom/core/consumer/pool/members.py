@@ -119,10 +119,10 @@ class PoolMembers:
             imports_again = self._start_failed or self._template.is_unsafe
             queues = self._pool.names
         template = None if imports_again else self._template
-        executor = self._all_executors.start(template, is_quarantine=is_quarantine, queues=queues)
         used_indexes = {member.index for member in self._members if member not in self._retiring}
         used_indexes.update(other.index for other in others)
-        executor.index = next(index for index in count() if index not in used_indexes)
+        free_index = next(index for index in count() if index not in used_indexes)
+        executor = self._all_executors.start(template, is_quarantine=is_quarantine, index=free_index, queues=queues)
         executor.listen(self._on_message, self._on_exit, self._pool.feed)
         return executor
 
@@ -133,7 +133,7 @@ class PoolMembers:
                 "the application's broker settings have changed since this worker started. To apply them, restart "
                 "the worker"
             )
-            executor.workload.has_same_broker = False
+            executor.workload.note_other_broker()
         if executor.process is not None and not self._pool.stopping:
             if not executor.is_quarantine and self._all_executors.make_main(executor, declared, self._template):
                 log.warning(

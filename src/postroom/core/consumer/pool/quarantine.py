@@ -122,7 +122,7 @@ class Quarantine:
         queues_to_feed: list[QueueState] = []
         for group in reversed(groups):
             for event in group:
-                event.crash = crash
+                event.suspect_of(crash)
             queues_to_feed += self._settlement.wait_again(group, alone=True)
         return queues_to_feed
 
@@ -145,7 +145,7 @@ class Quarantine:
                 continue
             for event in queue.suspects.withdraw(lambda suspect: suspect.crash is culprit.crash):
                 queue.suspects.forget(event)
-                event.crash = None
+                event.forget_crash()
                 bystanders.append(event)
         return self._settlement.wait_again(bystanders)
 
@@ -155,7 +155,7 @@ class Quarantine:
     def add_suspect(self, event: InFlightEvent) -> None:
         """Queues a marked event to run in isolation."""
         queue = self._queues[event.delivery.queue]
-        event.crash = None
+        event.forget_crash()
         queue.add_marked(event)
         self._subscriptions.update_prefetch(queue)
         self._timers.at("marked", 0.0, self.feed)
@@ -175,7 +175,7 @@ class Quarantine:
         if not queues or not self._is_free():
             return
         queue = min(queues, key=lambda queue: len(queue.suspects.marked))
-        event = queue.suspects.marked.popleft()
+        event = queue.suspects.take_marked()
         if event.state is InFlightState.WAITING and self._settlement.wait_again([event], alone=True):
             self._unrecorded_event = event
 
@@ -253,7 +253,7 @@ class Quarantine:
                 self._is_recording = True
                 self._settlement.tasks.start(self._record_start(suspect))
             return
-        events = queue.suspects.groups.popleft()
+        events = queue.suspects.take_group()
         queue.suspects.forget(suspect)
         queue.gate.started_alone(suspect)
         self._log.runs_alone([event.delivery for event in events], suspect.crash)

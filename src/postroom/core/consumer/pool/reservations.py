@@ -43,7 +43,7 @@ class Reservations:
         """Makes a firm reservation if the suspect needs the consumer to itself, and has none yet."""
         if h.needs_worker(suspect.delivery.message.headers) and not self._is_firm_for(suspect):
             self._log.reserves_worker(suspect.delivery)
-            self._executors.reservation = Reservation(suspect, is_firm=True)
+            self._executors.reserve_for(suspect, is_firm=True)
             self._check_later()
 
     def _is_firm_for(self, suspect: InFlightEvent) -> bool:
@@ -66,7 +66,7 @@ class Reservations:
             await self._settlement.note_alone(suspect)
         elif self._is_idle() and not self._do_others_wait(suspect):
             self._timers.cancel("check")
-            self._executors.reservation = Reservation(suspect, is_firm=False)
+            self._executors.reserve_for(suspect, is_firm=False)
             await self._settlement.note_alone(suspect)
             self._check_later()
         else:
@@ -97,7 +97,7 @@ class Reservations:
     def _end(self, reservation: Reservation) -> None:
         if reservation is not self._executors.reservation:
             return
-        self._executors.reservation = None
+        self._executors.end_reservation()
         for pool in dict.fromkeys(queue.pool for queue in self._queues.values()):
             if pool is not None:
                 pool.feed()

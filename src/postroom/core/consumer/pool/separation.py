@@ -83,10 +83,12 @@ class QueueSeparator:
         own_names = [name for name in names if name in pool.names]
         leaving_names = own_names[: len(pool.declarations) - 1]  # The pool keeps at least one queue.
         for name in leaving_names:
-            self._queues[name].former = executor
+            self._queues[name].leave_blocked(executor)
         pool.move_queues(dict.fromkeys(leaving_names, Move(MoveReason.BLOCKS_LOOP)))
         self._members.replace_now(executor)
 
     def forget(self, executor: ExecutorProcess) -> None:
         """Forgets an executor that has ended."""
         self._loop_detectors.pop(executor, None)
+        for queue in self._queues.values():
+            queue.forget_blocked(executor)

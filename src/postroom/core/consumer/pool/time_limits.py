@@ -7,7 +7,6 @@ consumer can get the event's key.
 """
 
 import logging
-import math
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -123,6 +122,8 @@ class TimeLimits:
     def _kill_if_disconnected(self, executor: ExecutorProcess) -> bool:
         """Kills the executor if it holds an event whose key is about to move to another consumer, and returns whether
         it did. This does not count as a failed attempt for any event."""
+        if executor.killed:
+            return False
         now = time.monotonic()
         event = next((event for event in executor.workload.events.values() if event.stop_at <= now), None)
         if event is None:
@@ -135,8 +136,6 @@ class TimeLimits:
         )
         executor.end()
         executor.kill()
-        for held_event in executor.workload.events.values():
-            held_event.stop_at = math.inf  # this is logged once, however long the process takes to end
         return True
 
     def _check_for_stall(self, executor: ExecutorProcess, busy_slots: list[BusySlot], *, is_async: bool) -> bool:
@@ -171,10 +170,7 @@ class TimeLimits:
         event has a hard limit of its own, the kill waits only for events that cannot run again."""
         workload = executor.workload
         new_slots = [slot for slot in overdue_slots if slot.event not in workload.overdue]
-        workload.overdue.update(slot.event for slot in overdue_slots)  # the first of a batch stands for all of it
-        # The handler may have marked that one as done, and then the first unfinished event takes its place.
-        batch_queues = {slot.queue.name for slot in overdue_slots if slot.queue.kind.is_batch}
-        workload.overdue.update(batch[0] for batch in workload.running() if batch[0].delivery.queue in batch_queues)
+        workload.mark_overdue(overdue_slots)
         executor.end()
         if new_slots:
             for event in workload.events.values():

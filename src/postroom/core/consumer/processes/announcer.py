@@ -6,7 +6,7 @@ from typing import Final
 
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import Startup
-from postroom.core.executor.protocol import Announce, HooksDone
+from postroom.core.executor.protocol import HooksDone
 from postroom.errors import DeclarationError
 
 from .executor_process import ExecutorProcess
@@ -67,10 +67,7 @@ class Announcer:
                 error,
             )
             return
-        self._executor.send(Announce(moment))
-        self._executor.is_announcing = True
-        answer = await self._executor.answer()
-        self._executor.is_announcing = False
+        answer = await self._executor.announce(moment)
         problems = answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]
         for problem in problems:
             log.error(

@@ -11,10 +11,12 @@ from typing import Any, Final
 
 from msgspec import ValidationError
 
+from postroom.base.policy.report import ConsumerMoment
 from postroom.base.system import process_tree
 from postroom.base.system.child_processes import python_command
 from postroom.core.executor.protocol import (
     SOFT_LIMIT,
+    Announce,
     Down,
     DrainOutboxes,
     Failed,
@@ -48,6 +50,7 @@ class ExecutorProcess:
         loop: The consumer's event loop.
         serves: Whether it serves queues. Otherwise it is a template, or runs hooks.
         is_quarantine: Whether it runs the suspects of a crash, one at a time.
+        index: Its number in its pool.
         forget: Is called before any other callback when the process has ended.
     """
 
@@ -58,6 +61,7 @@ class ExecutorProcess:
         *,
         serves: bool = True,
         is_quarantine: bool = False,
+        index: int = 0,
         forget: Callable[[ExecutorProcess], None] = lambda _: None,
     ) -> None:
         self.socket = ExecutorSocket(loop, self.read)
@@ -70,9 +74,8 @@ class ExecutorProcess:
         self.is_quarantine = is_quarantine
         self.shares_threads = False  # its handlers share several threads, so none can count on the main thread
         self.serves = serves
-        self.index = 0  # its number in its pool
+        self.index = index
         self.is_announcing = False  # it cannot fork meanwhile
-        self.starting_queue = ""  # the queue whose handler is starting
         self.ready = False
         self.stopping = False
         self.pid = 0  # unknown until a forked executor has sent it
@@ -105,6 +108,14 @@ class ExecutorProcess:
 
     def _get_inherited_descriptors(self) -> tuple[int, int]:
         return self.socket.child_end.fileno(), self.workload.scoreboard.fd
+
+    def become_template(self) -> None:
+        """Notes that the process only forks others from now on, and ignores its further messages."""
+        self.serves = False
+        self.listen(lambda *_: None, lambda *_: None)
+
+    def note_ready(self) -> None:
+        self.ready = True
 
     @property
     def accepts_events(self) -> bool:
@@ -186,6 +197,14 @@ class ExecutorProcess:
 
         self.listen(resolve, resolve)
         return await answer
+
+    async def announce(self, moment: ConsumerMoment) -> Any:
+        """Has the executor call the application's hooks for this moment, and returns what ``answer`` does."""
+        self.send(Announce(moment))
+        self.is_announcing = True
+        answer = await self.answer()
+        self.is_announcing = False
+        return answer
 
     async def drain_outboxes(self, queues: list[str]) -> str:
         """Has the executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""

@@ -53,7 +53,8 @@ class PostroomUpdatedError(DeclarationError):
 
 
 class Template:
-    """Holds the process from which the executors for one version of the code are forked.
+    """Holds the process from which the executors for one version of the code are forked. Only ``Executors`` changes
+    it.
 
     Attributes:
         process: The process, once ``Executors.make_template`` or ``Executors.make_main`` has provided it.
@@ -105,6 +106,7 @@ class Executors:
         """The template of the code that is being served."""
         self.is_shutting_down = False
         self.reservation: Reservation | None = None
+        """While a suspect has reserved all executors, no pool starts another event."""
         self.housekeeping = HousekeepingTimer(self._request_housekeeping)
         self._unlogged_failures: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
@@ -124,11 +126,12 @@ class Executors:
         *,
         serves: bool = True,
         is_quarantine: bool = False,
+        index: int = 0,
         queues: list[str] | None = None,
     ) -> ExecutorProcess:
         """Starts an executor: by a fork if there is a template, and otherwise as a new process, which prepares only
-        for ``queues`` if they are given. For ``serves`` and ``is_quarantine``, see ``ExecutorProcess``."""
-        executor = self._create_executor(serves=serves, is_quarantine=is_quarantine)
+        for ``queues`` if they are given. ``ExecutorProcess`` describes the other arguments."""
+        executor = self._create_executor(serves=serves, is_quarantine=is_quarantine, index=index)
         if template is not None and template.process is not None:
             is_forking = self._fork(executor, template.process, is_template=False)
             if is_forking:
@@ -143,6 +146,15 @@ class Executors:
             raise
         return executor
 
+    def prepare_template(self, declarations: Declared, template: Template) -> None:
+        """Notes in a new template whether its version of the code asks for a main process."""
+        template.has_main = declarations.startup.main_process is not None
+
+    def switch_template(self, template: Template) -> None:
+        """Discards the present template, because the code of this one is served from now on."""
+        self.discard(self.template)
+        self.template = template
+
     def make_main(self, executor: ExecutorProcess, declarations: Declared, template: Template) -> bool:
         """Makes the executor itself the process of ``template``, if an extension asks for that, the template has no
         live process, and forking is possible. Returns whether it did, in which case the executor serves no queues."""
@@ -151,8 +163,7 @@ class Executors:
         can_adopt_orphans = prctl(PR_SET_CHILD_SUBREAPER, 1)
         if not can_adopt_orphans:
             return False
-        executor.serves = False
-        executor.listen(lambda *_: None, lambda *_: None)
+        executor.become_template()
         template.process = executor
         template.is_unsafe = bool(declarations.fork_obstacle)
         self._main = self.main or executor
@@ -181,9 +192,14 @@ class Executors:
         if not self._fork(template.process, executor, is_template=True):
             template.process.handle_exit(status=1)
 
-    def _create_executor(self, *, serves: bool, is_quarantine: bool) -> ExecutorProcess:
+    def _create_executor(self, *, serves: bool, is_quarantine: bool, index: int = 0) -> ExecutorProcess:
         executor = ExecutorProcess(
-            self.grace, self._loop, serves=serves, is_quarantine=is_quarantine, forget=self._processes.remove
+            self.grace,
+            self._loop,
+            serves=serves,
+            is_quarantine=is_quarantine,
+            index=index,
+            forget=self._processes.remove,
         )
         self._processes.append(executor)
         return executor
@@ -248,6 +264,12 @@ class Executors:
     def all(self) -> list[ExecutorProcess]:
         """The live executors that serve queues, which excludes templates and those that run hooks."""
         return [executor for executor in self._processes if executor.serves]
+
+    def reserve_for(self, suspect: InFlightEvent, *, is_firm: bool) -> None:
+        self.reservation = Reservation(suspect, is_firm)
+
+    def end_reservation(self) -> None:
+        self.reservation = None
 
     def recall(self, event: InFlightEvent, mode: CancelMode) -> bool:
         """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
@@ -326,6 +348,15 @@ class Executors:
             if executor.accepts_events and not executor.is_quarantine and executor.workload.has_same_broker:
                 executor.send(request)
                 return
+
+    def shut_down(self) -> None:
+        """Tells the executors to finish their running events and exit. Kills those that are still starting."""
+        self.is_shutting_down = True
+        for executor in self.all:
+            if executor.ready:
+                executor.end(shutdown=True)
+            else:
+                executor.kill()
 
     def close(self) -> None:
         """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""

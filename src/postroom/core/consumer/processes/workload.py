@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
-from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
-from postroom.core.executor.protocol import Item, QueueDeclaration, Work
+from postroom.core.consumer.state.in_flight import InFlightEvent
+from postroom.core.executor.protocol import Done, Failed, Item, QueueDeclaration, Work
 from postroom.core.executor.scoreboard import (
     CUT_OFF,
     FINISHED,
@@ -120,6 +120,12 @@ class Workload:
         self._recycling_queues = [queue for queue in queues if queue.recycle_events is not None]
         self.load = {queue.name: 0 for queue in queues}
 
+    def note_other_broker(self) -> None:
+        self.has_same_broker = False
+
+    def note_debugger(self) -> None:
+        self.is_debugged = True
+
     def allowance(self, queue: QueueDeclaration) -> int:
         """Returns how many more events of the queue the executor may get, given the limits for recycling and the size
         of the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
@@ -164,10 +170,20 @@ class Workload:
             return queue.recycle_events - self.finished_counts.total() - len(self.events)
         return queue.recycle_events - self.finished_counts[queue.name] - self.load[queue.name]
 
-    def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
+    def assign(
+        self,
+        queue: str,
+        events: list[InFlightEvent],
+        slots: int = 1,
+        *,
+        on_main_thread: bool = False,
+        is_exclusive: bool = False,
+    ) -> Work:
         """Gives events of one queue places on the scoreboard, marks them as running, and returns the message that
         starts them. The executor then runs ``slots`` of the queue's events at a time. For a batch handler they form
-        one batch."""
+        one batch. ``Work`` describes the other arguments."""
+        if is_exclusive:
+            self.exclusive_queues.add(queue)
         items = []
         place = self._latest_place
         for event in events:
@@ -177,10 +193,7 @@ class Workload:
                 place = place % (PLACES - 1) + 1
             self.events[place] = event
             self.scoreboard.may_be_paused[place] = False
-            event.state = InFlightState.RUNNING
-            # The event may have run before.
-            event.progress = None
-            event.is_outcome_stale = False
+            event.start()
             message = event.delivery.message
             epoch = event.delivery.epoch if self.has_same_broker else ""
             returns = event.delivery.returns
@@ -189,7 +202,13 @@ class Workload:
         self.scoreboard.mark_all([item.place for item in items], SENT)
         self.load[queue] += len(items)
         self.slots[queue] = min(slots, self.load[queue])
-        return Work(queue, items, self.slots[queue])
+        return Work(queue, items, self.slots[queue], on_main_thread, is_exclusive)
+
+    def finish(self, outcome: Done | Failed) -> list[InFlightEvent]:
+        """Removes and returns the events of an outcome, and counts them as finished."""
+        self.memory = max(self.memory, outcome.memory)
+        self.finished_counts[outcome.queue] += len(outcome.places)
+        return self.take(outcome.places)
 
     def take(self, places: Iterable[int]) -> list[InFlightEvent]:
         """Removes and returns the events at these places on the scoreboard."""
@@ -227,6 +246,13 @@ class Workload:
 
     def is_async(self, event: InFlightEvent) -> bool:
         return self.queues[event.delivery.queue].kind.is_async
+
+    def mark_overdue(self, slots: list[BusySlot]) -> None:
+        """Notes that the events in these slots are past their hard time limit."""
+        self.overdue.update(slot.event for slot in slots)  # The first event of a batch stands for all of it.
+        # The handler may have marked that one as done, and then the first unfinished event takes its place.
+        batch_queues = {slot.queue.name for slot in slots if slot.queue.kind.is_batch}
+        self.overdue.update(batch[0] for batch in self.running() if batch[0].delivery.queue in batch_queues)
 
     def excuse_timeouts(self) -> None:
         """Notes that a timeout of the running async events counts as no attempt, and tells the executor."""
@@ -313,7 +339,8 @@ class Workload:
         progress_by_event = {(queue, event_id): progress for queue, event_id, progress in reports}
         for event in self.events.values():
             key = event.delivery.queue, event.delivery.message.id
-            event.progress = progress_by_event.get(key, event.progress)
+            if key in progress_by_event:
+                event.note_progress(progress_by_event[key])
 
     def running(self) -> list[list[InFlightEvent]]:
         """Returns the event or batch of each busy slot. For a dead executor, these were running when it died."""
@@ -327,18 +354,16 @@ class Workload:
                     single_events.append([event])
         return single_events + list(batches.values())
 
-    def cut_off(self) -> dict[InFlightEvent, float]:
-        """Makes the executor give back every event that does not succeed from now on. Returns the running events
-        with their run times."""
+    def cut_off(self) -> None:
+        """Makes the executor give back every event that does not succeed from now on, and tells each running event
+        how long it has run."""
         for place in self.events:
             self._recalled_places.add(place)
             self.scoreboard.recalled[place] = CUT_OFF
         seconds_by_first_event = {slot.event: slot.seconds for slot in self.busy()}
-        run_times = {}
         for batch in self.running():
             for event in batch:
-                run_times[event] = seconds_by_first_event.get(batch[0], 0.0)
-        return run_times
+                event.note_cut_off(seconds_by_first_event.get(batch[0], 0.0))
 
 
 def _make_limits_comparable(limits: Iterable[float | None]) -> list[float]:

@@ -71,13 +71,11 @@ class ConsumerLog:
         reload, updates the queues' options and the release."""
         options = {queue.name: RecordOptions(queue.detail_rules, queue.role) for queue in queues}
         self._roles |= {queue.name: queue.role for queue in queues}
-        self.metrics.release = declared.release
         if self._history is not None:
-            self._history.queues = {**self._history.queues, **options}
-            self._history.release = declared.release
+            self._history.reload(options, declared.release)
         elif declared.history.url != HISTORY_OFF:
             self._history = HistoryRecorder(HistoryStore(broker, declared.history), options, declared.release)
-        self.metrics.unrecorded = self._history is None
+        self.metrics.adopt_release(declared.release, keeps_history=self._history is not None)
 
     def thread_hazard(self, text: str) -> None:
         """Warns about code that may not be thread-safe, once for all executors."""
@@ -364,12 +362,12 @@ class ConsumerLog:
     # Executors
 
     def executor_started(self, queues: Sequence[str]) -> None:
-        self.metrics.started[tuple(queues)] += 1
+        self.metrics.executor_started(queues)
         _log.debug("an executor of %s is ready", format_names(queues))
 
     def executor_died(self, queues: Sequence[str], cause: ExitCause, is_quarantine: bool) -> None:
         """Records that an executor exited unexpectedly."""
-        self.metrics.died[tuple(queues)] += 1
+        self.metrics.executor_died(queues)
         if is_quarantine:
             _log.warning(
                 "%s",

@@ -99,14 +99,14 @@ class AtMostOnce(Recovery):
 
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
         for event in events:
-            event.is_start_recorded = True
+            event.note_start_recorded()
         super().send(executor, events, work, not_sent)
 
     async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
         """Records the starts at the broker. Returns False, after a short delay, if that fails or a delivery is
         invalid."""
         for event in events:
-            event.is_start_recorded = True
+            event.note_start_recorded()
         deliveries = [event.delivery for event in events]
         are_valid = all(event.is_delivery_valid for event in events)
         started_at = time.monotonic()

@@ -51,19 +51,20 @@ class Isolation(Recovery):
         # After an outage all unacknowledged events are redelivered, and none of them is to blame.
         is_blameless = self._is_after_outage or self._exceeds_broker_timeout
         returns = 0 if is_blameless else self._in_flight.returns_by_others(delivery)
-        headers = delivery.message.headers = dict(delivery.message.headers)
+        headers = dict(delivery.message.headers)
         # ``Settlement.note_start``, ``note_accompanied`` or ``note_alone`` has written one of these three headers.
         has_started = headers.pop(h.STARTED, False)
         has_started_accompanied = 0 < h.number(headers, h.NEEDS_WORKER) <= delivery.returns
         has_started_alone = 0 < h.number(headers, h.SUSPECT) <= delivery.returns
         if returns > 0 and has_started_accompanied:
             headers[h.NEEDS_WORKER] = True
+        event.replace_headers(headers)
         if returns > 0 and has_started_alone:
             self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
         elif is_suspect:
             queue.run_alone(event)
         elif returns > 0 and has_started:
-            headers[h.SUSPECT] = True
+            event.add_headers({h.SUSPECT: True})
             queue.run_alone(event)
         elif delivery.keeps_notes or returns < SUSPECT_RETURNS:
             return False

@@ -203,7 +203,7 @@ class Orphans:
             abbreviate_names([describe_event(event.delivery) for event in events]),
             LOST_AFTER,
         )
-        queue.recovery.undecided.update(dict.fromkeys(events, time.monotonic()))
+        queue.recovery.add_undecided(events)
         if self._watch_task is None or self._watch_task.done():
             self._watch_task = self._tasks.start(self._watch())
 
@@ -236,15 +236,14 @@ class Orphans:
     def _check(self, event: InFlightEvent, queue: QueueState) -> None:
         """Settles the orphan if its verdict has been reported, or if no report has come for too long."""
         identity = identify_event(event.delivery)
-        now = time.monotonic()
         verdict = self._find_verdict(identity, event.delivery.returns)
         if verdict is not None:
-            del queue.recovery.undecided[event]
+            queue.recovery.note_decided(event)
             self._settlement.apply_reported_verdict(event, _restore_headers(event, verdict))
         elif _digest(identity) in self._running_digests:
-            queue.recovery.undecided[event] = now
-        elif now - queue.recovery.undecided[event] >= LOST_AFTER:
-            del queue.recovery.undecided[event]
+            queue.recovery.note_sign_of_life(event)
+        elif time.monotonic() - queue.recovery.undecided[event] >= LOST_AFTER:
+            queue.recovery.note_decided(event)
             log.warning(
                 "job %s counts as lost, because no worker has reported it for %g s. Its worker has probably died, so "
                 "Postroom treats this as a crash of the job",

@@ -70,7 +70,7 @@ class StatusReporter:
     ) -> None:
         self._session = session
         self._active = active
-        self.stopping = False
+        self._is_stopping = False
         self.release = ""  # the setting ``release`` of the code that takes new events
         self._replaced_releases: deque[tuple[str, float]] = deque(maxlen=MAX_FORMER_RELEASES)  # with their ends
         self._project = project
@@ -86,6 +86,7 @@ class StatusReporter:
         self._queues_with_room: set[str] = set()
         # The queues that were empty at each check since they left the active ones.
         self._idle_queues: set[str] = set()
+        self._emptied_at: dict[str, float] = {}  # the monotonic time at which each queue was last found empty
         self._checked_at = 0.0
         # This holds during one call of ``reports``.
         self._occupants_cache: dict[tuple[frozenset[int], bool], list[Occupant]] = {}
@@ -95,6 +96,9 @@ class StatusReporter:
         if self.release and self.release != release:
             self._replaced_releases.append((self.release, time.monotonic()))
         self.release = release
+
+    def note_stopping(self) -> None:
+        self._is_stopping = True
 
     async def run(self) -> None:
         """Monitors the queues, the disks and the executors' memory for the reports, until it is cancelled."""
@@ -129,12 +133,12 @@ class StatusReporter:
             if queue.name in self._idle_queues:
                 self._idle_queues.remove(queue.name)
                 self._queues_with_room.add(queue.name)
-                queue.emptied = self._checked_at
+                self._emptied_at[queue.name] = self._checked_at
             if not self._has_room(queue):
                 continue
             queues_with_room.add(queue.name)
             if queue.name in self._queues_with_room:
-                queue.emptied = now
+                self._emptied_at[queue.name] = now
                 if not self._count_held_events(queue):
                     self._active.remove(queue)
                     self._idle_queues.add(queue.name)
@@ -226,7 +230,7 @@ class StatusReporter:
         processes: Mapping[ExecutorProcess, ExecutorReport],
     ) -> ConsumerReport:
         pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
-        emptied_at = self._checked_at if queue.name in self._idle_queues else queue.emptied
+        emptied_at = self._checked_at if queue.name in self._idle_queues else self._emptied_at.get(queue.name)
         tally = queue.timing.tally
         slots = self._count_slots(queue)
         running = sorted(running_by_queue.get(queue.name, []), key=lambda event: -event.seconds)[:MAX_RUNNING]
@@ -251,7 +255,7 @@ class StatusReporter:
             emptied=seconds_since(emptied_at, now),
             problem=self._describe_problem(queue, now),
             running=running,
-            stopping=self.stopping,
+            stopping=self._is_stopping,
             executors=queue.subscription.executors,
             limited=limits,
             failures=queue.failures.report(now, self.release),
@@ -352,13 +356,13 @@ class StatusReporter:
 
     def _describe_problem(self, queue: QueueState, now: float) -> str:
         """Returns why the queue is not being consumed, or "" if it is, or if its executor may still be starting."""
-        if self.stopping or queue.subscription.is_dropped:
+        if self._is_stopping or queue.subscription.is_dropped:
             return ""
         if self._watchdog.is_starved(queue.name):
             return "jobs are waiting, but the worker has received none for a minute"
         if queue.subscription.executors:
             return ""
-        error_rows = queue.cannot_start.strip().splitlines()
+        error_rows = queue.start_error.strip().splitlines()
         if error_rows:
             exception_line = error_rows[-1]
             return f"its executor does not start: {exception_line[:MAX_REASON_LENGTH]}"

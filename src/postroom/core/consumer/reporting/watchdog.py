@@ -80,8 +80,7 @@ class Watchdog:
     def _next_queues(self) -> list[str]:
         """Returns the queues to ask about in this check, and forgets the doubts about those that have delivered."""
         self._round += 1
-        delivering_queues = self._cycle.arrivals
-        self._cycle.arrivals = set()
+        delivering_queues = self._cycle.take_delivering_queues()
         newly_silent_queues = sorted(self._delivering_queues - delivering_queues)[:MAX_QUESTIONS]
         self._delivering_queues = delivering_queues
         self.stalled_queues -= delivering_queues
@@ -105,7 +104,7 @@ class Watchdog:
         name = queue.name
         undelivered_count = await self._count_undelivered(queue)
         failed_checks = self._failed_checks.get(name, 0)
-        if not undelivered_count or name in self._cycle.arrivals:
+        if not undelivered_count or self._cycle.has_delivered(name):
             self.stalled_queues.discard(name)
             # We shall know whether a new subscription has helped when events wait again.
             self._failed_checks[name] = MAX_CHECKS if failed_checks >= MAX_CHECKS else 0

@@ -70,7 +70,7 @@ class WorkNotices:
         self._announced_queues: set[str] = set()
         self._announced_seconds = 0.0
         self._announced_at = -math.inf
-        active.on_activation = self._note_activation
+        active.listen(self._note_activation)
 
     def start(self, queues: Collection[QueueDeclaration]) -> None:
         """Begins to write notices. The first covers all ``queues``, so that it is ahead of their first events."""

@@ -186,6 +186,12 @@ class ScheduledQueue:
         self._last_error = ""  # why the broker could not be used, as last logged
         self._other_schedules: set[str] = set()  # the schedules that other consumers have for this queue, as logged
 
+    def follow(self, declaration: QueueDeclaration) -> None:
+        """Takes the options of the queue, which a reload may change while the schedule stays."""
+        self.forbids_overlap = declaration.forbids_overlap
+        self.is_serial = declaration.runs_serially
+        self.headers = declaration.tick_headers
+
     async def run(self) -> None:
         """Publishes events as they become due, until the task is cancelled. Starts over after an error."""
         warning = find_doubt(self._schedule)
@@ -418,10 +424,7 @@ class SchedulePublishers:
         for key, queue in declarations.items():
             if key not in self._schedules:
                 self._schedules[key] = self._start_schedule(key)
-            publisher = self._schedules[key].publisher
-            publisher.forbids_overlap = queue.forbids_overlap
-            publisher.is_serial = queue.runs_serially
-            publisher.headers = queue.tick_headers
+            self._schedules[key].publisher.follow(queue)
 
     def _start_schedule(self, key: _ScheduleKey) -> _RunningSchedule:
         publisher = ScheduledQueue(self._broker, key.queue, key.schedule, self._is_blocked, self._resources)

@@ -92,9 +92,10 @@ class QuestionResponder(Struct, frozen=True, kw_only=True):
             log=[(line.at, line.level, line.text) for line in log],
         )
         excess_bytes = len(json.encode(details)) - MAX_ANSWER_BYTES
-        while details.log and excess_bytes > 0:
-            excess_bytes -= len(json.encode(details.log.pop(0)))
-        return details
+        kept_log = list(details.log)
+        while kept_log and excess_bytes > 0:
+            excess_bytes -= len(json.encode(kept_log.pop(0)))
+        return structs.replace(details, log=kept_log)
 
     def _find_execution(self, event: InFlightEvent) -> RunningEventReport | None:
         """Returns the report of the slot in which the event runs, alone or in a batch."""
@@ -162,6 +163,6 @@ class QuestionResponder(Struct, frozen=True, kw_only=True):
         if event.state is not InFlightState.RUNNING or queue.is_batch or self.executors is None:
             return False
         can_cancel = self.executors.recall(event, mode)
-        if can_cancel and event.cancelled is None:
-            event.cancelled = cancellation  # If the event has started, TimeLimits ends it.
+        if can_cancel:
+            event.cancel(cancellation)  # If the event has started, TimeLimits ends it.
         return can_cancel

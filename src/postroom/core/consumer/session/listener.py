@@ -78,7 +78,7 @@ class SessionListener:
         stop_at = max(self._session.exclusive_until - STOP_AHEAD, time.monotonic() + STOP_AHEAD)
         for event in self._in_flight.running():
             if event.is_delivery_valid and self._queues[event.delivery.queue].gate.is_exclusive(event):
-                event.stop_at = stop_at
+                event.must_stop_by(stop_at)
         self._in_flight.take_back()
 
     def on_lease_extended(self, exclusive_until: float) -> None:
@@ -86,7 +86,7 @@ class SessionListener:
         broker keeps their keys for this consumer until the monotonic time ``exclusive_until``."""
         for event in self._in_flight.running():
             if not event.is_outcome_stale:
-                event.stop_at = max(event.stop_at, exclusive_until - STOP_AHEAD)
+                event.must_stop_by(max(event.stop_at, exclusive_until - STOP_AHEAD))
 
     def on_database_reset(self) -> None:
         log.warning(
@@ -119,17 +119,17 @@ class SessionListener:
 
     def on_pause(self, queue: str) -> None:
         self._pause_log.note(queue, is_paused=True)
-        self._holds.forget(self._queues[queue])
+        self._holds.forget_reported(self._queues[queue])
         self._subscriptions.note_paused(self._queues[queue])
-        self._holds.give_back(self._queues[queue], lambda _: True)
+        self._holds.give_back(self._queues[queue])
 
     def on_hold(self, queue: str, seconds: float) -> None:
         self._pause_log.note(queue, is_paused=False)
         self._subscriptions.note_paused(self._queues[queue])
-        self._holds.reported(self._queues[queue], seconds)
+        self._holds.note_reported(self._queues[queue], seconds)
 
     def on_resume(self, queue: str) -> None:
-        if self._holds.forget(self._queues[queue]):
+        if self._holds.forget_reported(self._queues[queue]):
             log.info("%s is no longer held", queue)
         self._pause_log.note(queue, is_paused=False)
         self._subscriptions.note_resumed(self._queues[queue])

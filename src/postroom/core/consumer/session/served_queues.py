@@ -82,7 +82,7 @@ class ServedQueues:
         a rollback takes effect at once."""
         if queue in self._drains:
             self._drains.pop(queue).cancel()
-        queue.declaration = declaration
+        queue.redeclare(declaration)
         if queue.gate.can_change(declaration) and self._recoveries.fits(queue.recovery, declaration):
             queue.gate.change(declaration)
             self._subscriptions.end_draining(queue)
@@ -99,9 +99,10 @@ class ServedQueues:
             self._subscriptions.stop_taking(queue)  # An event that has failed meanwhile may await its retry here.
         await self._session.flush()
         del self._drains[queue]
-        queue.gate = self._create_gate(queue)
-        if not self._recoveries.fits(queue.recovery, queue.declaration):
-            queue.recovery = self._recoveries.for_queue(queue)
+        recovery = queue.recovery
+        if not self._recoveries.fits(recovery, queue.declaration):
+            recovery = self._recoveries.for_queue(queue)
+        queue.resume_with(self._create_gate(queue), recovery)
         self._subscriptions.end_draining(queue)
         self._subscriptions.update_prefetch(queue)
         log.info("the new options of %s are in force", queue.name)

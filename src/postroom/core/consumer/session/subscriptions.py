@@ -60,7 +60,7 @@ class Subscriptions:
         queue.subscription.paused = False
         if self._executors is not None:
             self._executors.warn_of_pause(queue.name)
-        self._holds.forget(queue)
+        self._holds.forget_reported(queue)
         if queue.is_subscribed:
             queue.subscription.is_open = False
             queue.subscription.prefetch = 0
@@ -93,7 +93,7 @@ class Subscriptions:
             return
         queue.subscription.is_open = True
         queue.subscription.prefetch = target
-        gate.demand = demand
+        gate.note_announced(demand)
         self._session.subscribe(queue.name, target, demand, beyond=queue.extra_urgent_prefetch)
         self._session.set_slots(queue.name, slots, is_estimate=is_estimate)
         if queue.waiting and gate.may_have_surplus(target, current_prefetch):

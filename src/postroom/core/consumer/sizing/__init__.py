@@ -8,8 +8,8 @@ Measuring
     from which its ``workload_class`` follows.
 Budgeting
     ``resources`` has the worker's budgets, and ``pool_budgets`` those of one pool. A queue's ``account`` charges them
-    for its slots, and ``old_jobs`` for the jobs from before a reload. ``caps`` limits each queue, ``reserve`` decides
-    which gets a slot from a full budget, and ``forecast`` tells each how many slots to expect.
+    for its slots, and ``old_jobs`` for the jobs from before a reload. ``caps`` limits each queue, ``reserve`` sees
+    that each gets a first slot, and ``forecast`` tells each how many slots to expect.
 Choosing executors
     ``executor_load`` tracks what runs in one executor, ``executor_choice`` decides where a job may start, and
     ``scaling`` decides how many executors there are.

@@ -16,22 +16,27 @@ class Charge(Struct, frozen=True):
 
 
 class BudgetAccount:
-    """Charges the budgets for the ``held_slots`` of a queue. Change ``charges`` and ``is_long`` only while
-    ``held_slots`` is 0, so that a refund equals its charge."""
+    """Charges the budgets for the ``held_slots`` of a queue, each of which costs its ``charges``."""
 
     def __init__(self, queue_name: str) -> None:
         self.held_slots = 0
         self.charges: list[Charge] = []
         self.is_long = False
-        self.passed_over_since = math.inf
-        """Since when the queue's jobs have waited without a slot."""
+        self.waiting_since = math.inf
+        """The monotonic time since which the budgets have refused the queue its first slot."""
         self._queue_name = queue_name
         self._booked_budgets: list[Budget] = []
+
+    def change_charges(self, charges: list[Charge], *, is_long: bool) -> None:
+        """Takes what a slot costs from now on. Call it only while no slot is held, so that a refund equals its
+        charge."""
+        self.charges = charges
+        self.is_long = is_long
 
     def hold(self, slots: int) -> None:
         """Charges the budgets for so many more slots. A negative number refunds them."""
         previous_slots = self.held_slots
-        self.passed_over_since = math.inf
+        self.waiting_since = math.inf
         self.held_slots += slots
         for charge in self.charges:
             change = max(0, self.held_slots - charge.exempt) - max(0, previous_slots - charge.exempt)
@@ -56,6 +61,13 @@ class BudgetAccount:
             return max(0, charge.exempt - self.held_slots) + max(0, room)
         return room
 
+    def keep_waiting(self, now: float) -> None:
+        """Notes that the budgets have no room for the queue's first slot."""
+        self.waiting_since = min(self.waiting_since, now)
+
+    def stop_waiting(self) -> None:
+        self.waiting_since = math.inf
+
     def book(self) -> None:
         """Keeps room for the queue's first slot in all its budgets."""
         for charge in self.charges:
@@ -64,5 +76,7 @@ class BudgetAccount:
                 self._booked_budgets.append(charge.budget)
 
     def cancel_booking(self) -> None:
+        """Frees the booked room. If the queue still waits, other queues now get a booking before it."""
+        self.stop_waiting()
         while self._booked_budgets:
             self._booked_budgets.pop().cancel_booking(self._queue_name)

@@ -26,7 +26,7 @@ from .forecast import SlotForecast
 from .pool_budgets import PoolBudgets
 from .pool_meter import PoolMeter
 from .profile import QueueProfile, QueueProfiles
-from .reserve import ReserveAccess, is_next_job_urgent
+from .reserve import Bookings, ReserveDelays
 from .resources import Resources
 from .scaling import ProcessScaler
 from .size import ExecutorCandidate, PoolSize, mark_preferred
@@ -49,7 +49,8 @@ class AdaptiveSize(PoolSize):
         self._profiles = QueueProfiles(self._create_profile)
         self._meter = PoolMeter(self._loads, self._profiles, resources)
         self._budgets = PoolBudgets(resources.cores)
-        self._reserve = ReserveAccess(self._profiles, self.has_room_for)
+        self._reserve_delays = ReserveDelays()
+        self._bookings = Bookings()
         self._forecast = SlotForecast(self._profiles)
         self._chooser = ExecutorChooser(self._loads, resources)
         self._scaler = ProcessScaler(self._loads, self._chooser, resources.cores)
@@ -67,10 +68,6 @@ class AdaptiveSize(PoolSize):
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         super().serve(queues, members)
-        for queue in queues:
-            if self._is_elastic(queue.name):
-                queue.capacity.slots = 1
-                queue.capacity.has_reserve = True
         self._profiles.serve(queues)
 
     # What the dispatcher asks
@@ -78,9 +75,7 @@ class AdaptiveSize(PoolSize):
     def count_slots(self) -> None:
         for executor, load in self._loads.items():
             load.update(executor.workload.slots, self._profiles.activate)
-        booked_account = self._reserve.booked_account
-        if booked_account is not None and booked_account.held_slots:
-            self._reserve.cancel_booking()
+        self._bookings.cancel_if_served()
 
     def bounds(self, queue: QueueState) -> ConcurrencyBounds:
         profile = self._profiles.activate(queue.name)
@@ -117,14 +112,14 @@ class AdaptiveSize(PoolSize):
             purpose = SlotPurpose.GROWTH
         elif queue.declaration.dedicated or queue.declaration.policy.is_scheduler:
             return True
-        elif not profile.may_use_reserve:
+        elif not self._reserve_delays.may_use_reserve(profile):
             purpose = SlotPurpose.GROWTH
         else:
             purpose = SlotPurpose.LONG if profile.account.is_long else SlotPurpose.FIRST
         if profile.account.fits(purpose):
             return True
         return (
-            is_next_job_urgent(queue)
+            queue.waiting.is_next_urgent
             and profile.account.fits(SlotPurpose.URGENT)
             and not self._runs_urgent_job(queue)
         )
@@ -163,7 +158,7 @@ class AdaptiveSize(PoolSize):
     def isolate(self, queue: QueueState) -> bool:
         if queue.declaration.kind is not HandlerKind.FUNCTION:
             return False
-        queue.capacity.needs_own_process = True
+        queue.capacity.note_not_thread_safe()
         self._recharge_slots([self._profiles.activate(queue.name)], time.monotonic())
         return True
 
@@ -173,7 +168,7 @@ class AdaptiveSize(PoolSize):
         self._resources.note_ready(executor)
 
     def note_database_use(self, queue: QueueState) -> None:
-        self._profiles.activate(queue.name).measurements.has_connected = True
+        self._profiles.activate(queue.name).measurements.note_database_use()
 
     def record_connection_count(self, count: ConnectionCount) -> None:
         self._resources.record_connection_count(count)
@@ -201,7 +196,7 @@ class AdaptiveSize(PoolSize):
             self._resources.old_jobs.add(load.executor, load.meter.baseline, job_sizes)
             load.update({}, self._profiles.activate)
         self._loads.clear()
-        self._reserve.cancel_booking()
+        self._bookings.cancel()
         self._meter.stop()
 
     # Ten times a second
@@ -219,8 +214,8 @@ class AdaptiveSize(PoolSize):
         self._budgets.update_core_limits()
 
         busy_profiles = self._profiles.mark_busy(now)
-        self._reserve.delay_outranked(busy_profiles)
-        self._reserve.update_booking(now)
+        self._reserve_delays.update(busy_profiles)
+        self._update_booking(now)
         ready_executor = next((executor for executor in self._loads if executor.accepts_events), None)
         if ready_executor is not None:
             self._resources.count_connections(ready_executor, busy_profiles)
@@ -237,6 +232,25 @@ class AdaptiveSize(PoolSize):
         changed_queues += self._forecast.count_old_code(old_job_counts)
         self._profiles.deactivate_idle(now)
         return changed_queues
+
+    def _update_booking(self, now: float) -> None:
+        """Notes which queues wait for their first slot, and has room booked for the one that has waited longest."""
+        profiles = self._profiles.active.values()
+        for profile in profiles:
+            if self._needs_booking(profile):
+                profile.account.keep_waiting(now)
+            else:
+                profile.account.stop_waiting()
+        self._bookings.update([profile.account for profile in profiles], now)
+
+    def _needs_booking(self, profile: QueueProfile) -> bool:
+        """Returns whether the budgets refuse the queue its first slot. A queue keeps its booking when it has got
+        room, because its job may still have to wait for a process."""
+        if not profile.queue.waiting or profile.account.held_slots or profile.is_exempt:
+            return False
+        if not self._reserve_delays.may_use_reserve(profile):
+            return False
+        return self._bookings.is_booked(profile.account) or not self.has_room_for(profile.queue)
 
     def _count_startable_jobs(self, profile: QueueProfile) -> int:
         """Returns how many waiting jobs of the queue could start if there were executors for them."""
@@ -267,9 +281,12 @@ class AdaptiveSize(PoolSize):
             self._loads.values(), self._resources, processes=self.processes, process_size=self._meter.process_size
         )
         for profile in profiles:
-            profile.classify(now, is_exclusive=self.is_exclusive(profile.queue))
-            profile.uses_database = self._resources.uses_database(profile)
-            profile.model_memory = self._meter.find_model_memory(profile.queue.name)
-            profile.account.charges = self._resources.charges(profile) + self._budgets.charges(profile)
-            profile.process_cap = caps.find_process_cap(profile)
-            profile.cap = caps.find_slot_cap(profile)
+            profile.classify(
+                now,
+                is_exclusive=self.is_exclusive(profile.queue),
+                uses_database=self._resources.uses_database(profile),
+                model_memory=self._meter.find_model_memory(profile.queue.name),
+            )
+            profile.change_charges(self._resources.charges(profile) + self._budgets.charges(profile))
+            process_cap = caps.find_process_cap(profile)
+            profile.limit_to(processes=process_cap, slots=caps.find_slot_cap(profile, process_cap))

@@ -46,18 +46,19 @@ class PoolCaps:
         further_processes = int(min(max(0, room), profile.ceiling.total))
         return Cap(max(minimum, self._processes + further_processes), bottleneck)
 
-    def find_slot_cap(self, profile: QueueProfile) -> Cap:
-        """Returns the lowest cap on the queue's slots. The profile's ``process_cap`` must be up to date."""
-        return min(self._resources.caps(profile) + self._list_slot_caps(profile), key=attrgetter("limit"))
+    def find_slot_cap(self, profile: QueueProfile, process_cap: Cap) -> Cap:
+        """Returns the lowest cap on the queue's slots, if the pool can afford ``process_cap`` executors for it."""
+        caps = self._resources.caps(profile) + self._list_slot_caps(profile, process_cap)
+        return min(caps, key=attrgetter("limit"))
 
-    def _list_slot_caps(self, profile: QueueProfile) -> list[Cap]:
+    def _list_slot_caps(self, profile: QueueProfile, process_cap: Cap) -> list[Cap]:
         """Returns how many jobs of the queue the pool's processes could hold, for each reason."""
         if not profile.measurements.is_measured:
             return [Cap(1, Bottleneck.STARTING)]
         if profile.workload_class >= WorkloadClass.ALONE:
-            return [profile.process_cap]
+            return [process_cap]
         cores = 1 if profile.has_one_executor else self._resources.cores
-        process_cap = min(Cap(cores, Bottleneck.CORES), profile.process_cap, key=attrgetter("limit"))
+        process_cap = min(Cap(cores, Bottleneck.CORES), process_cap, key=attrgetter("limit"))
         caps = [Cap(profile.ceiling.total, Bottleneck.CEILING)]
         if profile.cpu:
             jobs_per_process = max(1, int(BUSY_SHARE / profile.cpu + ROUNDING_TOLERANCE))

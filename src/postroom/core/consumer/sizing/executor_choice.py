@@ -2,17 +2,19 @@
 
 import time
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from postroom.base.policy import budgets
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 
 from .executor_load import ExecutorLoad
 from .profile import QueueProfile
-from .reserve import PATIENCE, is_next_job_urgent
 from .resources import Resources
 from .size import ExecutorCandidate
 from .workload_class import WorkloadClass
+
+MAX_PROCESS_WAIT: Final = 0.5
+"""The seconds for which a queue without a slot waits for a new process, before it takes one beside unsuited jobs."""
 
 
 class _Preference(NamedTuple):
@@ -73,7 +75,7 @@ class ExecutorChooser:
             if profile.workload_class is WorkloadClass.EXCLUSIVE and self.needs_warm_executor(profile)
         ]
         for load in self._loads.values():
-            load.is_reserved = any(map(load.has_model, exclusive_profiles))
+            load.reserve_for(exclusive_profiles)
 
     def needs_warm_executor(self, profile: QueueProfile) -> bool:
         """Returns whether the queue's next job must run where its model is, because there is room for it, or no
@@ -153,6 +155,6 @@ class ExecutorChooser:
             return True
         if profile.account.held_slots and not profile.is_exempt:
             return False
-        if profile.process_cap.limit <= len(self._loads) or is_next_job_urgent(profile.queue):
+        if profile.process_cap.limit <= len(self._loads) or profile.queue.waiting.is_next_urgent:
             return True
-        return time.monotonic() - shortage_since > PATIENCE
+        return time.monotonic() - shortage_since > MAX_PROCESS_WAIT

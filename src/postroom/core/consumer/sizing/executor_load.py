@@ -58,6 +58,11 @@ class ExecutorLoad:
                 idle_connections = min(pool.max_idle, self._connections[index])
                 self.kept_connections[index] = max(self.kept_connections[index], idle_connections)
 
+    def reserve_for(self, profiles: list[QueueProfile]) -> None:
+        """Keeps other jobs out of this executor if it has the model of one of these queues, and otherwise lets them
+        in again."""
+        self.is_reserved = any(map(self.has_model, profiles))
+
     def has_model(self, profile: QueueProfile) -> bool:
         """Returns whether the queue's jobs have loaded their model here."""
         name = profile.queue.name

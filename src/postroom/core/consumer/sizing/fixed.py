@@ -70,7 +70,7 @@ class FixedSize(PoolSize):
         for queue in busy_queues:
             fair_share = math.ceil(self._capacity / len(busy_queues))
             expected_slots = max(self.count_held_slots(queue) + self._free_threads, fair_share)
-            queue.capacity.slots = min(self.bounds(queue).total, expected_slots)
+            queue.capacity.resize(min(self.bounds(queue).total, expected_slots), queue.capacity.bottleneck)
         mark_preferred(busy_queues)
         return busy_queues
 

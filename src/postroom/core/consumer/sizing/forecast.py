@@ -44,10 +44,9 @@ class SlotForecast:
                 if now - shrinking_since < SHRINK_SECONDS:
                     continue
             self._shrinking_since.pop(name, None)
-            queue.capacity.bottleneck = bottleneck
             if slots != queue.capacity.slots:
-                queue.capacity.slots = slots
                 changed_queues.append(queue)
+            queue.capacity.resize(slots, bottleneck)
         return changed_queues
 
     def count_old_code(self, old_job_counts: Mapping[str, int]) -> list[QueueState]:
@@ -59,7 +58,7 @@ class SlotForecast:
             queue = queues[name]
             old_jobs = old_job_counts.get(name, 0)
             if old_jobs != queue.capacity.with_old_code and queue.capacity.has_reserve:
-                queue.capacity.with_old_code = old_jobs
+                queue.capacity.note_old_code(old_jobs)
                 changed_queues.append(queue)
         self.queues_with_old_code = {name for name in names if queues[name].capacity.with_old_code}
         return changed_queues

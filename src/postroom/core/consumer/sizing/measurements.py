@@ -101,6 +101,9 @@ class JobMeasurements:
             average = seconds if self._application_seconds is None else self._application_seconds
             self._application_seconds = average + APPLICATION_WEIGHT * (seconds - average)
 
+    def note_database_use(self) -> None:
+        self.has_connected = True
+
     def forget_proof(self) -> None:
         """Discards the evidence that several jobs fit into memory together."""
         self.proven_slots = 0.0

@@ -14,7 +14,7 @@ from postroom.core.consumer.planning.plan import QueuePlan
 from postroom.core.consumer.queue_state import LONG_EVENT, QueueState
 from postroom.core.executor.protocol import Done, Failed
 
-from .account import BudgetAccount
+from .account import BudgetAccount, Charge
 from .measurements import JobMeasurements
 from .usage import Usage
 from .workload_class import WorkloadClass, classify_jobs
@@ -35,8 +35,8 @@ class Cap(Struct, frozen=True):
 class QueueProfile:
     """A queue's ``measurements``, its ``account`` with the budgets, and the limits that follow from them.
 
-    Executors are charged by ``workload_class``, ``cpu`` and ``uses_database``. Change these only while the account
-    holds no slot, so that a refund equals its charge."""
+    Call ``classify`` and ``change_charges`` only while the account holds no slot, so that a refund equals its
+    charge."""
 
     def __init__(self, queue: QueueState, plan: QueuePlan) -> None:
         self.queue = queue
@@ -59,22 +59,20 @@ class QueueProfile:
         self.uses_database = False
         self.model_memory = 0
         """The bytes that its jobs leave in each process, unless they are few."""
-        self.reserve_delay = 0.0
-        """The seconds after each job for which it must not use or book the reserve."""
-        self.active_at = time.monotonic()
+        self.finished_at = 0.0
+        """The monotonic time at which its latest job has ended."""
+        self._active_at = time.monotonic()
         self._recent_time = 0.0
-        self._finished_at = 0.0
-
-    @property
-    def may_use_reserve(self) -> bool:
-        return not self.reserve_delay or time.monotonic() - self._finished_at >= self.reserve_delay
 
     def recent_time(self, now: float) -> float:
         """Returns the run time of the jobs that have ended, as a decaying sum."""
-        return self._recent_time * math.exp((self._finished_at - now) / TURN_MEMORY)
+        return self._recent_time * math.exp((self.finished_at - now) / TURN_MEMORY)
+
+    def note_activity(self, now: float) -> None:
+        self._active_at = now
 
     def is_idle(self, now: float) -> bool:
-        return now - self.active_at > ACTIVE_SECONDS
+        return now - self._active_at > ACTIVE_SECONDS
 
     def record_usage(self, now: float, interval: float, usage: Usage) -> None:
         """Takes a measurement of the last ``interval`` seconds."""
@@ -93,7 +91,7 @@ class QueueProfile:
         """Counts the outcome of jobs. One that says nothing about their work, such as an expiry, only takes time."""
         now = time.monotonic()
         self._recent_time = self.recent_time(now) + outcome.seconds
-        self._finished_at = now
+        self.finished_at = now
         succeeded = isinstance(outcome, Done)
         if isinstance(outcome, Failed) and outcome.kind not in (FailureKind.FAILED, FailureKind.RETRY):
             return
@@ -109,13 +107,22 @@ class QueueProfile:
                 now, outcome.seconds / jobs, jobs, succeeded=succeeded, application_seconds=application_seconds
             )
 
-    def classify(self, now: float, *, is_exclusive: bool) -> None:
-        """Derives from the measurements how the jobs use the CPU, and whether they are long."""
+    def classify(self, now: float, *, is_exclusive: bool, uses_database: bool, model_memory: int) -> None:
+        """Takes what the pool has found out about the jobs, and derives from the measurements how they use the
+        CPU."""
+        self.uses_database = uses_database
+        self.model_memory = model_memory
         declares_threads = (self.has_one_executor or not self.is_elastic) and self.ceiling.per_executor > 1
         self.workload_class, self.cpu = classify_jobs(
             self.measurements, now, is_exclusive=is_exclusive, declares_threads=declares_threads
         )
-        self.account.is_long = self.measurements.run_time >= LONG_EVENT
+
+    def change_charges(self, charges: list[Charge]) -> None:
+        self.account.change_charges(charges, is_long=self.measurements.run_time >= LONG_EVENT)
+
+    def limit_to(self, *, processes: Cap, slots: Cap) -> None:
+        self.process_cap = processes
+        self.cap = slots
 
     def current_cap(self) -> Cap:
         """Returns how many jobs may run if the other queues leave room for them, and why no more."""
@@ -151,7 +158,7 @@ class QueueProfiles:
             self.all[name] = self._create_profile(self._known_queues[name])
         profile = self.all[name]
         if name in self.served_queues:
-            profile.active_at = time.monotonic()
+            profile.note_activity(time.monotonic())
             self.active[name] = profile
         return profile
 
@@ -161,7 +168,7 @@ class QueueProfiles:
             profile for profile in self.active.values() if profile.account.held_slots or profile.queue.waiting
         ]
         for profile in busy_profiles:
-            profile.active_at = now
+            profile.note_activity(now)
         return busy_profiles
 
     def deactivate_idle(self, now: float) -> None:

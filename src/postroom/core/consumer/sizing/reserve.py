@@ -1,81 +1,93 @@
-"""Decides which queues may use the budgets' reserve, so that none waits forever for its first slot."""
+"""Makes sure that a queue without a running job gets a slot, however busy the other queues are.
+
+A *budget* limits one resource that all queues share, such as threads or memory. Its last part is a *reserve*, which a
+queue may use only for its first slot. Two things can go wrong with that, and each has a class here:
+
+- Many unimportant queues each take a first slot, and together leave no room for an important one: ``ReserveDelays``.
+- A job needs more than is ever free at once, because smaller jobs take each bit that becomes free: ``Bookings``.
+
+The pool's size updates both ten times a second. All times are monotonic.
+"""
 
 import math
-from collections.abc import Callable
+import time
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final
 
 from postroom.base.policy.budgets import SlotPurpose
 from postroom.base.policy.job_priority import reserve_delay
-from postroom.base.wire import headers as h
-from postroom.core.consumer.queue_state import QueueState
 
 from .account import BudgetAccount
-from .profile import QueueProfile, QueueProfiles
+from .profile import QueueProfile
 
-PATIENCE: Final = 0.5
-"""How long a queue without a slot waits for a new process, before it takes a slot beside unsuited jobs. After as long
-a wait for the budgets, it may book room in them."""
+BOOK_AFTER: Final = 0.5
+"""The seconds for which a queue waits for its first slot before room is booked for it."""
 MAX_BOOKING: Final = 3.0
-"""The seconds after which a booking passes to the next queue."""
+"""The seconds after which a booking passes to the next queue, because it may hold up the others."""
 
 
-class ReserveAccess:
-    """Delays queues of low priority, and books room for one queue at a time."""
+class ReserveDelays:
+    """Keeps a queue out of the reserve for a while after each of its jobs, as long as a queue with a higher priority
+    is short of room."""
 
-    def __init__(self, profiles: QueueProfiles, has_room_for: Callable[[QueueState], bool]) -> None:
-        self.booked_account: BudgetAccount | None = None
+    def __init__(self) -> None:
+        self._delays: dict[QueueProfile, float] = {}  # in seconds
+
+    def may_use_reserve(self, profile: QueueProfile) -> bool:
+        delay = self._delays.get(profile)
+        return not delay or time.monotonic() - profile.finished_at >= delay
+
+    def update(self, busy_profiles: list[QueueProfile]) -> None:
+        """Decides the delays of these queues, which are all that have running or waiting jobs."""
+        highest_priority = max(map(_get_priority, filter(_is_short_of_room, busy_profiles)), default=-math.inf)
+        lower_profiles = [profile for profile in busy_profiles if _get_priority(profile) < highest_priority]
+        self._delays = {
+            profile: reserve_delay(profile.queue.timing.mean or 0.0, len(lower_profiles))
+            for profile in lower_profiles
+        }
+
+
+def _get_priority(profile: QueueProfile) -> int:
+    return profile.queue.declaration.priority
+
+
+def _is_short_of_room(profile: QueueProfile) -> bool:
+    """Returns whether the queue has a higher priority than another, and its jobs wait because a budget is full."""
+    queue = profile.queue
+    return queue.capacity.is_preferred and bool(queue.waiting) and not profile.account.fits(SlotPurpose.GROWTH)
+
+
+class Bookings:
+    """Books room in the budgets for the queue that has waited longest for its first slot. Other queues leave that
+    room free. Only one queue has a booking at a time."""
+
+    def __init__(self) -> None:
+        self._booked_account: BudgetAccount | None = None
         self._booked_at = 0.0
-        self._profiles = profiles
-        self._has_room_for = has_room_for
 
-    def delay_outranked(self, busy_profiles: list[QueueProfile]) -> None:
-        """Rations the reserve for the queues whose priority is below that of a queue which a budget holds back."""
-        preferred_profiles = [
-            profile for profile in busy_profiles if profile.queue.capacity.is_preferred and profile.queue.waiting
-        ]
-        limited_profiles = [profile for profile in preferred_profiles if not profile.account.fits(SlotPurpose.GROWTH)]
-        highest_priority = max(
-            (profile.queue.declaration.priority for profile in limited_profiles), default=-math.inf
-        )
-        outranked_profiles = [
-            profile for profile in busy_profiles if profile.queue.declaration.priority < highest_priority
-        ]
-        for profile in self._profiles.active.values():
-            profile.reserve_delay = 0.0
-        for profile in outranked_profiles:
-            profile.reserve_delay = reserve_delay(profile.queue.timing.mean or 0.0, len(outranked_profiles))
-
-    def update_booking(self, now: float) -> None:
-        """Books room in the budgets for the queue that has waited longest without a slot. A booking may hold up other
-        queues, so the next one gets its turn after ``MAX_BOOKING``."""
-        for profile in self._profiles.active.values():
-            is_waiting = bool(profile.queue.waiting) and not profile.account.held_slots and not profile.is_exempt
-            if is_waiting and profile.may_use_reserve and self._needs_booking(profile):
-                profile.account.passed_over_since = min(profile.account.passed_over_since, now)
-            else:
-                profile.account.passed_over_since = math.inf
-        if self.booked_account is not None:
-            if self.booked_account.passed_over_since < self._booked_at and now - self._booked_at < MAX_BOOKING:
+    def update(self, accounts: Iterable[BudgetAccount], now: float) -> None:
+        """Passes the booking on to one of these accounts, unless its queue still waits and its time is not up."""
+        if self._booked_account is not None:
+            is_still_waiting = self._booked_account.waiting_since < self._booked_at
+            if is_still_waiting and now - self._booked_at < MAX_BOOKING:
                 return
-            self.cancel_booking()
-        accounts = [profile.account for profile in self._profiles.active.values()]
-        account = min(accounts, key=attrgetter("passed_over_since"), default=None)
-        if account is not None and now - account.passed_over_since > PATIENCE:
+            self.cancel()
+        account = min(accounts, key=attrgetter("waiting_since"), default=None)
+        if account is not None and now - account.waiting_since > BOOK_AFTER:
             account.book()
-            self.booked_account = account
+            self._booked_account = account
             self._booked_at = now
 
-    def _needs_booking(self, profile: QueueProfile) -> bool:
-        """A queue keeps its booking when it has got room, because its job may still have to wait for a process."""
-        return profile.account is self.booked_account or not self._has_room_for(profile.queue)
+    def is_booked(self, account: BudgetAccount) -> bool:
+        return account is self._booked_account
 
-    def cancel_booking(self) -> None:
-        if self.booked_account is not None:
-            self.booked_account.cancel_booking()
-            self.booked_account.passed_over_since = math.inf
-            self.booked_account = None
+    def cancel_if_served(self) -> None:
+        """Cancels the booking if its queue has got a slot."""
+        if self._booked_account is not None and self._booked_account.held_slots:
+            self.cancel()
 
-
-def is_next_job_urgent(queue: QueueState) -> bool:
-    return bool(queue.waiting) and h.urgent(queue.waiting[0].delivery.message.headers)
+    def cancel(self) -> None:
+        if self._booked_account is not None:
+            self._booked_account.cancel_booking()
+            self._booked_account = None

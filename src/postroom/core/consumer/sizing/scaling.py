@@ -7,10 +7,9 @@ from typing import Final
 
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 
-from .executor_choice import ExecutorChooser
+from .executor_choice import MAX_PROCESS_WAIT, ExecutorChooser
 from .executor_load import ExecutorLoad
 from .profile import QueueProfile
-from .reserve import PATIENCE
 from .workload_class import WorkloadClass
 
 IDLE_SECONDS: Final = 60.0
@@ -50,7 +49,7 @@ class ProcessScaler:
                 return target_count
             return current_count
         self._needed_at = now
-        if self._start_seconds > PATIENCE and now - self.shortage_since < self._start_seconds:
+        if self._start_seconds > MAX_PROCESS_WAIT and now - self.shortage_since < self._start_seconds:
             # A brief peak would be over before a further import has ended.
             target_count = max(required_count, min(target_count, self._cores + 1))
         # Growth waits for starting processes, because their memory is not known yet.

@@ -26,8 +26,8 @@ class ExecutorCandidate(Struct, frozen=True):
 
 
 class PoolSize:
-    """The size of one pool, which should have so many ``processes`` at present. Only a size assigns ``slots`` and
-    ``bottleneck`` to a queue.
+    """The size of one pool, which should have so many ``processes`` at present. It keeps the ``capacity`` of its
+    queues up to date.
 
     This class gives each queue the bounds of the ``plan``, whatever the other queues do. Its subclasses make the
     queues compete."""
@@ -74,11 +74,11 @@ class PoolSize:
         self._members = members
         self._ceilings = {queue.name: self.ceiling(queue.declaration) for queue in queues}
         for queue in queues:
-            queue.capacity.slots = self._ceilings[queue.name].total
-            queue.capacity.bottleneck = self.plan.queues[queue.name].bottleneck
-            queue.capacity.with_old_code = 0
-            queue.capacity.has_reserve = False
-            queue.capacity.is_preferred = False
+            plan = self.plan.queues[queue.name]
+            if plan.is_elastic:  # It begins small, and grows with what its jobs show.
+                queue.capacity.start_over(1, plan.bottleneck, has_reserve=True)
+            else:
+                queue.capacity.start_over(plan.bounds.total, plan.bottleneck)
 
     # What the dispatcher asks
 
@@ -179,6 +179,6 @@ def mark_preferred(busy_queues: Sequence[QueueState]) -> list[QueueState]:
     for queue in busy_queues:
         is_preferred = queue.declaration.priority > lowest_priority
         if is_preferred != queue.capacity.is_preferred:
-            queue.capacity.is_preferred = is_preferred
+            queue.capacity.note_rivals(have_lower_priority=is_preferred)
             changed_queues.append(queue)
     return changed_queues

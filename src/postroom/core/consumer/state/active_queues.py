@@ -14,7 +14,6 @@ class LocalQueue(Protocol):
     name: str
     waiting: WaitingEvents
     suspects: Suspects
-    active_since: float
 
 
 class ActiveQueues[Q: LocalQueue]:
@@ -22,17 +21,22 @@ class ActiveQueues[Q: LocalQueue]:
     empty. ``StatusReporter`` removes a queue when it has found it empty."""
 
     def __init__(self) -> None:
-        self.on_activation: Callable[[Q], None] = lambda queue: None
-        """Is called with a queue that was not active."""
+        self._listeners: list[Callable[[Q], None]] = []
         self._queues: dict[str, Q] = {}
+        self._activated_at: dict[str, float] = {}
         self._with_waiting: dict[str, Q] = {}
         self._with_suspects: dict[str, Q] = {}
+
+    def listen(self, on_activation: Callable[[Q], None]) -> None:
+        """Calls ``on_activation`` with each queue that becomes active from now on."""
+        self._listeners.append(on_activation)
 
     def add(self, queue: Q) -> None:
         if queue.name not in self._queues:
             self._queues[queue.name] = queue
-            queue.active_since = time.monotonic()
-            self.on_activation(queue)
+            self._activated_at[queue.name] = time.monotonic()
+            for on_activation in self._listeners:
+                on_activation(queue)
 
     def add_with_waiting(self, queue: Q) -> None:
         self.add(queue)
@@ -44,6 +48,10 @@ class ActiveQueues[Q: LocalQueue]:
 
     def remove(self, queue: Q) -> None:
         del self._queues[queue.name]
+
+    def since(self, queue: Q) -> float:
+        """Returns the monotonic time at which an active queue has become active."""
+        return self._activated_at[queue.name]
 
     def all(self) -> list[Q]:
         return list(self._queues.values())

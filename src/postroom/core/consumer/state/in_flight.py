@@ -18,10 +18,10 @@ from collections import OrderedDict, deque
 from collections.abc import Container, Iterable
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.base.policy.blame import Crash
-from postroom.base.policy.key_rules import UniqueKey
+from postroom.base.policy.key_rules import UniqueKey, unique_key
 from postroom.base.policy.verdict import AckVerdict, RescheduleVerdict, Verdict
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
@@ -65,7 +65,7 @@ class PendingCancellation(Struct, frozen=True, gc=False):
 
 
 class InFlightEvent(Struct, eq=False, gc=False):
-    """The consumer's record of one delivered event."""
+    """The consumer's record of one delivered event. Only its methods change it, or its ``delivery``."""
 
     delivery: Delivery
     state: InFlightState = InFlightState.WAITING
@@ -81,6 +81,98 @@ class InFlightEvent(Struct, eq=False, gc=False):
     cut_off_after: float | None = None  # its run time when a shutdown interrupted it
     crash: Crash | None = None  # set while it is a suspect because its executor died in this consumer
     stop_at: float = math.inf  # unless it is redelivered, its executor is killed then, before its key moves on
+
+    # Its state
+
+    def start(self) -> None:
+        """Marks the event as running, and forgets what an earlier run has left."""
+        self.state = InFlightState.RUNNING
+        self.progress = None
+        self.is_outcome_stale = False
+
+    def wait_again(self) -> None:
+        self.state = InFlightState.WAITING
+
+    def wait_for_retry(self, headers: Headers) -> None:
+        """Turns the event into its own retry, which has these headers and has never been redelivered."""
+        self.delivery.message = structs.replace(self.delivery.message, headers=headers)
+        self.delivery.returns = 0
+        self.state = InFlightState.WAITING
+        self.is_start_noted = False
+
+    def settle(self, verdict: Verdict) -> None:
+        self.state = InFlightState.SETTLED
+        self.verdict = verdict
+
+    def withhold_verdict(self) -> None:
+        """Leaves a settled event without a verdict until the next ``settle``, so that nobody carries one out."""
+        self.verdict = None
+
+    def keep_place(self) -> None:
+        """Has the broker put the event back where it was when it is rescheduled, and not at the end of its queue."""
+        self.keeps_place = True
+
+    # Its run
+
+    def note_start_recorded(self) -> None:
+        self.is_start_recorded = True
+
+    def note_suspicious_start(self) -> None:
+        self.is_start_noted = True
+
+    def note_progress(self, progress: Progress) -> None:
+        self.progress = progress
+
+    def cancel(self, cancellation: PendingCancellation) -> None:
+        """Cancels an event that an executor holds. Only the first cancellation counts."""
+        if self.cancelled is None:
+            self.cancelled = cancellation
+
+    def note_cut_off(self, run_time: float) -> None:
+        self.cut_off_after = run_time
+
+    def suspect_of(self, crash: Crash) -> None:
+        self.crash = crash
+
+    def forget_crash(self) -> None:
+        self.crash = None
+
+    # Its delivery
+
+    def replace_headers(self, headers: Headers) -> None:
+        self.delivery.message.headers = headers
+
+    def add_headers(self, headers: Headers) -> None:
+        self.replace_headers(self.delivery.message.headers | headers)
+
+    def read_unique_key(self) -> None:
+        """Keeps the key of ``unique_by`` in ``unique``, because it is compared with that of each later event."""
+        self.unique = unique_key(self.delivery.message.headers)
+
+    def refund_rate(self) -> None:
+        """Has the broker count no start against the queue's rate for this delivery, unless ``use_rate`` follows."""
+        self.delivery.is_unstarted = True
+
+    def use_rate(self) -> None:
+        self.delivery.is_unstarted = False
+
+    def lose_delivery(self) -> None:
+        self.is_delivery_valid = False
+
+    def must_stop_by(self, moment: float) -> None:
+        self.stop_at = moment
+
+    def note_database_reset(self) -> None:
+        self.is_outcome_stale = True
+
+    def reattach(self, delivery: Delivery) -> None:
+        """Gives a redelivered event its new delivery."""
+        if not self.is_outcome_stale:
+            # The broker may not have stored the latest changes, such as a counted crash.
+            delivery.message.headers = delivery.message.headers | self.delivery.message.headers
+        self.delivery = delivery
+        self.is_delivery_valid = True
+        self.stop_at = math.inf
 
 
 class DetachedEvent(Struct, frozen=True):
@@ -127,7 +219,8 @@ class InFlightEvents:
             # A rewound database has not counted the return of an event.
             if event is not None and (delivery.returns or event.is_outcome_stale):
                 del self._awaiting_redelivery[identity]
-                self._reattach(event, delivery)
+                event.reattach(delivery)
+                self._events[event] = None
                 return event
         if delivery.returns and self._in_doubt:
             identity = identify_event(delivery)
@@ -137,16 +230,6 @@ class InFlightEvents:
         event = InFlightEvent(delivery)
         self._events[event] = None
         return event
-
-    def _reattach(self, event: InFlightEvent, delivery: Delivery) -> None:
-        """Gives a redelivered event its new delivery."""
-        if not event.is_outcome_stale:
-            # The broker may not have stored the latest changes, such as a counted crash.
-            delivery.message.headers = delivery.message.headers | event.delivery.message.headers
-        event.delivery = delivery
-        event.is_delivery_valid = True
-        event.stop_at = math.inf
-        self._events[event] = None
 
     def find(self, queue: str, event_id: str) -> list[InFlightEvent]:
         """Returns the events with this id. There are several if the id was published more than once."""
@@ -193,7 +276,7 @@ class InFlightEvents:
         else:  # A failover may have undone a cancellation, and the flow would then wait for its items.
             self._abandoned_steps.clear()
         for event in events:
-            event.is_delivery_valid = False
+            event.lose_delivery()
             self.count_return(event.delivery)
             if event.state is InFlightState.WAITING:
                 self.release(event)
@@ -230,7 +313,7 @@ class InFlightEvents:
         self._in_doubt.clear()
         self.rewound = True
         for event in (*self._events, *self._awaiting_redelivery.values()):
-            event.is_outcome_stale = True
+            event.note_database_reset()
         running_events = {
             identity: event
             for identity, event in self._awaiting_redelivery.items()

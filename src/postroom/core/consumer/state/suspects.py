@@ -6,6 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.wire import headers as h
+
 from .in_flight import InFlightEvent
 
 MAX_REMEMBERED: Final = 1000  # the oldest are forgotten first
@@ -27,6 +29,24 @@ class Suspects:
         self.groups: deque[list[InFlightEvent]] = deque()  # these wait; each group runs in isolation
         self.marked: deque[InFlightEvent] = deque()  # these wait to join ``groups``, one at a time
         self._ids: dict[str, None] = {}  # the oldest first
+
+    def add_group(self, group: list[InFlightEvent]) -> None:
+        """Adds events that must run together in isolation. They go ahead of all others."""
+        self.groups.appendleft(group)
+
+    def take_group(self) -> list[InFlightEvent]:
+        return self.groups.popleft()
+
+    def add_marked(self, suspect: InFlightEvent) -> None:
+        """Adds an event that the broker has delivered as a suspect. One that may have killed a consumer goes
+        first."""
+        if h.needs_worker(suspect.delivery.message.headers):
+            self.marked.appendleft(suspect)
+        else:
+            self.marked.append(suspect)
+
+    def take_marked(self) -> InFlightEvent:
+        return self.marked.popleft()
 
     def remember(self, event: InFlightEvent) -> None:
         self._ids[event.delivery.message.id] = None

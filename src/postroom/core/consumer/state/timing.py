@@ -1,4 +1,4 @@
-"""How long the events of one queue take in a consumer, and how long they wait there."""
+"""Measures how long the events of one queue run in this consumer."""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -13,24 +13,17 @@ MIN_KEY_EVENTS: Final = 5
 
 
 class Timing:
-    """The recent run times of one queue, from which its prefetch follows. All times are monotonic.
+    """The recent run times of one queue, measured from the monotonic time ``since``. It keeps two averages.
 
     Attributes:
-        mean: The moving average of an event's run time in seconds, or None before the first one has ended.
-        tally: The counts from which the queue's throughput is calculated.
-        stall_timeout: The seconds without progress after which waiting events are offered to other consumers.
-        served_at: The last time at which an event started, or none waited for a thread.
-        full_since: The time since which events of its keys have run and waited, without a free slot for more.
-        had_long_limit: Whether an event has come with a long time limit of its own.
+        mean: The seconds that the next event is expected to run, or None while nothing is known. It decides how many
+            events are fetched ahead, so it rises at once when events get slow.
+        tally: The events that have ended, with their rate and their actual mean run time, which reports show.
     """
 
     def __init__(self, since: float) -> None:
         self.mean: float | None = None
         self.tally = prefetch.ThroughputTally(since)
-        self.stall_timeout = prefetch.HELD_SECONDS
-        self.served_at = since
-        self.full_since: float | None = None
-        self.had_long_limit = False
         self._key_header = ""
         self._key_tallies: dict[str, prefetch.ThroughputTally] = {}
 
@@ -47,9 +40,13 @@ class Timing:
                 self._key_tallies[key].add(now, seconds / len(events), 1)
 
     def add_paused(self, seconds: float) -> None:
-        """Counts an event that was postponed unrun. It affects the prefetch, but is no measure of the work."""
+        """Counts an event that was postponed before it did any work. That changes ``mean``, but not the reports."""
         self.mean = prefetch.update_mean(self.mean, seconds, 1)
         self.tally.advance(time.monotonic())
+
+    def note_slow_run(self, seconds: float) -> None:
+        """Raises ``mean`` to the ``seconds`` for which events have run, without waiting until they end."""
+        self.mean = max(self.mean or 0.0, seconds)
 
     def measure_keys(self, header: str, keys: Iterable[str]) -> None:
         """Measures the events with these values of ``header`` separately from now on, and forgets all other keys."""

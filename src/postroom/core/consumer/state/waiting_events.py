@@ -4,7 +4,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from postroom.base.policy.key_rules import unique_key
 from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
 
@@ -22,6 +21,10 @@ class WaitingEvents(deque[InFlightEvent]):
         self.since = 0.0
         self._urgent_end = 0  # the length up to and including the last urgent event
         self._urgent_streak = 0  # consecutive urgent events up to there, including those that have started
+
+    @property
+    def is_next_urgent(self) -> bool:
+        return bool(self) and h.urgent(self[0].delivery.message.headers)
 
     def add(self, event: InFlightEvent) -> None:
         """Adds the event at the end, or after the last urgent one if it is urgent. After ``IN_A_ROW`` urgent events
@@ -43,7 +46,7 @@ class WaitingEvents(deque[InFlightEvent]):
         """Adds an event of a queue with ``unique_by``. If a duplicate is waiting, keeps the newer of the two and
         returns the older, and otherwise returns None. The kept event takes the waiting one's position, or an earlier
         one if it is urgent."""
-        event.unique = unique_key(event.delivery.message.headers)
+        event.read_unique_key()
         position = self._find_duplicate(event)
         if position is None:
             self.add(event)
