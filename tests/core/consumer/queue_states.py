@@ -4,7 +4,7 @@ import time
 from types import SimpleNamespace
 
 from postroom.base.policy.failures import Origin
-from postroom.core.consumer.gates.keyed_gates import create_gate
+from postroom.core.consumer.gates.keyed_gates import Gates
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recoveries.isolation import Isolation
 from postroom.core.consumer.state.active_queues import ActiveQueues
@@ -15,7 +15,7 @@ def queue_state(declaration, active=None):
 
 
 def local_gate(queue):
-    return create_gate(queue, SimpleNamespace(keeps_lines=False), queue.add, lambda: None)
+    return Gates(SimpleNamespace(keeps_lines=False), queue.add).for_queue(queue, lambda: None)
 
 
 def isolation(queue):

@@ -47,10 +47,6 @@ class Recovery(ABC):
         """Takes over an event that is being admitted, if it may have caused a crash. Returns whether it did."""
         return False
 
-    def start_delay(self, event: InFlightEvent) -> float:
-        """Returns the seconds by which an admitted event must be postponed, or 0, which counts as its start."""
-        return 0.0
-
     # Events that may still run in another consumer
 
     def add_undecided(self, events: list[InFlightEvent]) -> None:

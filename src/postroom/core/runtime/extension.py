@@ -142,7 +142,7 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     """An event that a crash would bury is delivered once more, with the header ``EXHAUSTED``, so that its handler can
     handle the failure. It is buried if that delivery crashes too."""
     start_intervals: dict[str, float] = {}
-    """The seconds between two starts in one consumer, by the events' name. It needs ``records_starts``."""
+    """The seconds between two starts in one consumer, by the events' name."""
     sets_time_limits: bool = False
     """The handler sets each event's time limit, so an event may have one although the queue has no ``timeout``."""
     logs_failures: bool = False

@@ -130,7 +130,7 @@ class Cycle:
             if reason:
                 self._settlement.postpone_for_newer_code(event, reason)
                 return
-        delay = queue.recovery.start_delay(event)
+        delay = queue.gate.start_delay(event)
         if delay:
             self._settlement.postpone(event, delay)
             return

@@ -6,6 +6,7 @@ from typing import Final, Protocol
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.report import HeldLines, KeyBacklog, KeyShare, LimitReport
+from postroom.base.wire import headers as h
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.capacity import Capacity
 from postroom.core.consumer.state.in_flight import InFlightEvent
@@ -13,6 +14,8 @@ from postroom.core.consumer.state.suspects import Suspects
 from postroom.core.consumer.state.timing import Timing
 from postroom.core.consumer.state.waiting_events import WaitingEvents
 from postroom.core.executor.protocol import QueueDeclaration
+
+from .task_rates import TaskRates
 
 MAX_BATCH_PREFETCH: Final = 20_000
 
@@ -38,7 +41,8 @@ class GatedQueue(Protocol):
 class Gate:
     """Decides which of a queue's events may start. This base class lets all start, in the order of delivery.
 
-    A gate calls ``on_turn`` with an event as soon as no earlier event keeps it from being admitted.
+    A gate calls ``on_turn`` with an event as soon as no earlier event keeps it from being admitted. All gates of a
+    consumer share its ``task_rates``.
     """
 
     delays_starts = False
@@ -57,9 +61,10 @@ class Gate:
     needs_exact_prefetch = False
     """Whether the broker must learn of every change of the prefetch, however small."""
 
-    def __init__(self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None]) -> None:
+    def __init__(self, queue: GatedQueue, task_rates: TaskRates, on_turn: Callable[[InFlightEvent], None]) -> None:
         self._announced_demand: KeyDemand | None = None  # what the subscription has last asked of the broker
         self._queue = queue
+        self._task_rates = task_rates
         self._on_turn = on_turn
 
     def can_change(self, declaration: QueueDeclaration) -> bool:
@@ -75,6 +80,18 @@ class Gate:
     def receive(self, event: InFlightEvent) -> None:
         """Takes a delivered event, and calls ``on_turn`` with it now or later."""
         self._on_turn(event)
+
+    def start_delay(self, event: InFlightEvent) -> float:
+        """Returns the seconds by which the rate limit of its Celery task postpones an event that is being admitted.
+        An answer of 0 counts as its start."""
+        intervals = self._queue.declaration.policy.start_intervals
+        if not intervals:
+            return 0.0
+        message = event.delivery.message
+        name = h.text(message.headers, h.NAME)
+        if name not in intervals:
+            return 0.0
+        return self._task_rates.delay(name, intervals[name], message, time.monotonic())
 
     def add(self, event: InFlightEvent) -> InFlightEvent | None:
         """Has an admitted event wait for an executor. Returns the event that is now a duplicate, if there is one."""

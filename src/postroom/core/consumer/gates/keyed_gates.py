@@ -19,20 +19,27 @@ from postroom.core.executor.protocol import QueueDeclaration
 from .gate import FindExecutorEvents, Gate, GatedQueue
 from .key_order import KeyOrder
 from .rate_limits import RateLimits, report_of
+from .task_rates import TaskRates
 
 MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
 RATE_EXPIRY: Final = 10.0  # seconds after its next start was due, from which a run-time rate counts as removed
 
 
-def create_gate(
-    queue: GatedQueue, broker: Broker, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
-) -> Gate:
-    """Returns the gate that fits the queue's options and the abilities of its broker."""
-    if queue.declaration.keys is None:
-        return Gate(queue, on_turn)
-    if broker.keeps_lines:
-        return BrokerLines(queue, on_turn, on_retrying)
-    return LocalKeys(queue, on_turn, on_retrying)
+class Gates:
+    """Creates the gates of one consumer's queues, and owns what they share. Each gate calls ``on_turn``."""
+
+    def __init__(self, broker: Broker, on_turn: Callable[[InFlightEvent], None]) -> None:
+        self._broker = broker
+        self._on_turn = on_turn
+        self._task_rates = TaskRates()
+
+    def for_queue(self, queue: GatedQueue, on_retrying: Callable[[], None]) -> Gate:
+        """Returns the gate that fits the queue's options and the abilities of the broker."""
+        if queue.declaration.keys is None:
+            return Gate(queue, self._task_rates, self._on_turn)
+        if self._broker.keeps_lines:
+            return BrokerLines(queue, self._task_rates, self._on_turn, on_retrying)
+        return LocalKeys(queue, self._task_rates, self._on_turn, on_retrying)
 
 
 class KeyedGate(Gate):
@@ -40,9 +47,13 @@ class KeyedGate(Gate):
     number of events that await a retry here changes."""
 
     def __init__(
-        self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
+        self,
+        queue: GatedQueue,
+        task_rates: TaskRates,
+        on_turn: Callable[[InFlightEvent], None],
+        on_retrying: Callable[[], None],
     ) -> None:
-        super().__init__(queue, on_turn)
+        super().__init__(queue, task_rates, on_turn)
         self._order = KeyOrder(on_turn, on_retrying) if queue.declaration.ordered else None
         self._limits: RateLimits | None = None
         self._has_run_time_rate = False

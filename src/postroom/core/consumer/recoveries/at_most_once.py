@@ -25,7 +25,6 @@ from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed, Work
 
 from .orphans import OrphanReporter, Orphans
-from .task_rates import TaskRates
 
 NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
 SMOOTHING_SAMPLES: Final = 10  # about how many recordings count for their mean duration
@@ -44,7 +43,6 @@ class RecoveryServices(Struct, frozen=True):
     settlement: Settlement
     orphans: Orphans
     reporter: OrphanReporter
-    rates: TaskRates
     has_peers: bool
     update_prefetch: Callable[[QueueState], None]
 
@@ -82,15 +80,6 @@ class AtMostOnce(Recovery):
             services.orphans.add(orphans, self._queue)
             services.reporter.report_arrival(orphans)
             services.update_prefetch(self._queue)
-
-    def start_delay(self, event: InFlightEvent) -> float:
-        """Applies the rate limit for the event's name."""
-        message = event.delivery.message
-        name = h.text(message.headers, h.NAME)
-        interval = self._queue.declaration.policy.start_intervals.get(name)
-        if interval is None:
-            return 0.0
-        return self._services.rates.delay(name, interval, message, time.monotonic())
 
     # Starts
 

@@ -13,7 +13,6 @@ from postroom.core.executor.protocol import QueueDeclaration
 from .at_most_once import AtMostOnce, RecoveryServices
 from .isolation import Isolation
 from .orphans import OrphanReporter, Orphans
-from .task_rates import TaskRates
 
 
 class Recoveries:
@@ -36,7 +35,6 @@ class Recoveries:
             settlement=settlement,
             orphans=Orphans(broker, settlement, queues),
             reporter=OrphanReporter(broker, in_flight, queues, is_connected),
-            rates=TaskRates(),
             has_peers=broker.other_processes,
             update_prefetch=update_prefetch,
         )

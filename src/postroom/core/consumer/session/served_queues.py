@@ -13,7 +13,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.session import Session
 from postroom.core.consumer.cycle.cycle import Cycle
 from postroom.core.consumer.gates.gate import Gate
-from postroom.core.consumer.gates.keyed_gates import create_gate
+from postroom.core.consumer.gates.keyed_gates import Gates
 from postroom.core.consumer.queue_selection import require_support
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recoveries.factory import Recoveries
@@ -55,7 +55,7 @@ class ServedQueues:
         self._queues = queues
         self._active_queues = active
         self._in_flight = in_flight
-        self._cycle = cycle
+        self._gates = Gates(broker, cycle.admit)
         self._subscriptions = subscriptions
         self._recoveries = recoveries
         self._drains: dict[QueueState, BackgroundTasks] = {}
@@ -108,4 +108,4 @@ class ServedQueues:
         log.info("the new options of %s are in force", queue.name)
 
     def _create_gate(self, queue: QueueState) -> Gate:
-        return create_gate(queue, self._broker, self._cycle.admit, lambda: self._subscriptions.update_prefetch(queue))
+        return self._gates.for_queue(queue, on_retrying=lambda: self._subscriptions.update_prefetch(queue))

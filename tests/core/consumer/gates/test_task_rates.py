@@ -9,8 +9,8 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.consumer.recoveries import task_rates
-from postroom.core.consumer.recoveries.task_rates import TaskRates
+from postroom.core.consumer.gates import task_rates
+from postroom.core.consumer.gates.task_rates import TaskRates
 
 
 class Model:
