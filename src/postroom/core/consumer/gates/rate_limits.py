@@ -1,8 +1,9 @@
 """Enforces a queue's limit and rates among the events that one consumer holds. Celery's ``rate_limit`` is in
 ``task_rates``.
 
-A broker with lines delivers only what may start, and followers, which wait here for their turn. RabbitMQ delivers all
-events of a key to one consumer, which postpones those that cannot start soon.
+Most brokers enforce these limits themselves. They deliver what may start, and a few further events of the same keys,
+which wait here for their turn. RabbitMQ delivers all events of a key to one consumer, which postpones those that
+cannot start soon.
 
 Running events are read from the executors instead of being counted here, so a crash cannot leave a wrong count.
 """

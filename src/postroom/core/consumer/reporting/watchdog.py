@@ -30,9 +30,13 @@ class _IdleCheck(NamedTuple):
 
 
 class Watchdog:
-    """Asks the broker about queues that have delivered nothing since the last check: those that had events waiting
-    then, some that have just fallen silent, and a few of the others in turn. So its cost does not grow with the
-    queues.
+    """Asks the broker whether events wait in queues that have delivered nothing since the last check.
+
+    A consumer may serve a thousand queues, so each check asks only about these:
+
+    - all that had undelivered events at the last check,
+    - a few that have just stopped delivering,
+    - a few of the others, in turn.
 
     If events have waited for a minute without a delivery, the watchdog subscribes again. After another minute it
     calls ``give_up`` with the reason. It counts checks, not seconds, so that a suspended process raises no false
@@ -106,7 +110,7 @@ class Watchdog:
         failed_checks = self._failed_checks.get(name, 0)
         if not undelivered_count or self._cycle.has_delivered(name):
             self.stalled_queues.discard(name)
-            # We shall know whether a new subscription has helped when events wait again.
+            # Only a delivery shows that a new subscription has helped. Until then, its second minute starts over.
             self._failed_checks[name] = MAX_CHECKS if failed_checks >= MAX_CHECKS else 0
             return
         self.stalled_queues.add(name)

@@ -1,4 +1,4 @@
-"""Publishes each periodic event once, however many consumers there are.
+"""Publishes each periodic event, or *tick*, once, however many consumers there are.
 
 Each scheduled queue has a stream in which the consumers agree on the publisher: see ``shared_log``. A consumer first
 appends a *claim*, and the first claim for a due time wins. The winner publishes the events and appends "done". If it

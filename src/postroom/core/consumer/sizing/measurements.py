@@ -37,19 +37,26 @@ class JobMeasurements:
         self._queue = queue
         self._is_async = queue.declaration.kind.is_async
         self.has_ended = False
+        """Whether any of its jobs has ended."""
         self.has_connected = False
+        """Whether any of its jobs has used the application's database."""
         self.has_lock_conflicts = queue.declaration.once
         """Whether its jobs cannot overlap on SQLite. One that runs ``once`` holds the lock from start to end."""
         self.observed_count = 0
-        """How many of its running jobs have run for ``OBSERVATION``."""
+        """How many of its running jobs are *observed*: they have run so long that their measurements count."""
         self.was_observed = False
+        """Whether any of its jobs has been observed."""
         self.proven_slots = 0.0
+        """How many jobs at a time are known to fit into memory, judging by those that have ended."""
         self.proven_seconds = 0.0
         """The total run time of the jobs that were observed and have succeeded."""
+        # These three are maxima that decay. Only an executor's total can be measured, so each assumes something.
         self.memory = 0.0
+        """The bytes of one job, if all jobs in its executor need the same."""
         self.most_memory = 0.0
+        """The bytes of one job, if those of other queues need none."""
         self.growth = 0.0
-        """This and the two above are decaying maxima of a ``Usage``."""
+        """The bytes of one job, if no other job in its executor needs any yet."""
         self._freed_memory = 0.0  # by the latest observed job that has ended
         self._longest_run_time = 0.0  # the run time of the oldest running job
         self._application_seconds: float | None = None  # a moving average of what flows have reported

@@ -41,8 +41,10 @@ class QueueProfile:
     def __init__(self, queue: QueueState, plan: QueuePlan) -> None:
         self.queue = queue
         self.ceiling = plan.bounds
+        """The most jobs that can ever run at a time."""
         self.is_async = queue.declaration.kind.is_async
         self.is_elastic = plan.is_elastic
+        """Whether measurements choose its concurrency, because it declares none."""
         self.has_one_executor = plan.has_one_executor
         self.is_exempt = not self.is_elastic and plan.bounds.total > 1
         """Whether it has asked for several slots. It gets them whatever the budgets say."""

@@ -10,10 +10,10 @@ class Capacity(Struct, kw_only=True):
 
     slots: int = 1  # how many events, or batches, can run at a time
     bottleneck: Bottleneck = Bottleneck.DECLARED  # why there are no more slots
-    has_reserve: bool = False  # An urgent event may start even if all slots are in use.
+    has_reserve: bool = False  # The pool keeps room, so that an urgent event may start even if all slots are in use.
     is_preferred: bool = False  # It competes with a busy queue of a lower priority.
     needs_own_process: bool = False  # An event has shown that it is not thread-safe.
-    with_old_code: int = 0  # the events in executors that a reload has replaced, if they are to take no slot
+    with_old_code: int = 0  # how many events still run the code from before a reload, in addition to the slots
 
     def start_over(self, slots: int, bottleneck: Bottleneck, *, has_reserve: bool = False) -> None:
         """Takes the first slots in a new pool. Only ``needs_own_process`` is kept."""

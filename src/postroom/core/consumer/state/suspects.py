@@ -23,11 +23,17 @@ class Reservation(Struct, frozen=True, eq=False):
 
 class Suspects:
     """Holds the suspects of one queue until they can run. It also remembers their ids, so they stay suspects when
-    they are redelivered."""
+    they are redelivered.
+
+    Attributes:
+        groups: The suspects that run next. Each group is one event or part of a batch, and gets a process to itself.
+        marked: The events that have arrived from the broker as suspects, because of an earlier crash. Only one of
+            them at a time becomes a group.
+    """
 
     def __init__(self) -> None:
-        self.groups: deque[list[InFlightEvent]] = deque()  # these wait; each group runs in isolation
-        self.marked: deque[InFlightEvent] = deque()  # these wait to join ``groups``, one at a time
+        self.groups: deque[list[InFlightEvent]] = deque()
+        self.marked: deque[InFlightEvent] = deque()
         self._ids: dict[str, None] = {}  # the oldest first
 
     def add_group(self, group: list[InFlightEvent]) -> None:
