@@ -41,15 +41,11 @@ def test_each_name_has_one_group_and_each_unsupported_one_has_advice():
 def row(group):
     lists = {kind: ", ".join(f"`{name}`" for name in group.names(kind)) for kind in KINDS}
     names = "<br>".join(f"{kind}s: {listed}" for kind, listed in lists.items() if listed)
-    cells = [names, group.reason]
-    if group.support is Support.UNSUPPORTED:
-        cells += [group.instead, "fails" if group.is_problem else "warns"]
+    cells = [names, group.reason, group.instead, "fails" if group.is_problem else "warns"]
     return f"| {' | '.join(cells)} |"
 
 
-def test_the_manual_lists_what_is_not_honoured():
-    sections = [each.splitlines() for each in PAGE.read_text().split("\n## ")[1:]]
-    tables = {title.lower(): [line for line in lines if line.startswith("|")][2:] for title, *lines in sections}
-    for support in {group.support for group in GROUPS} - {Support.HONOURED}:
-        shown = [line.replace("`", "") for line in tables[support]]
-        assert shown == [row(group).replace("`", "") for group in GROUPS if group.support is support]
+def test_the_manual_lists_what_is_unsupported():
+    section = PAGE.read_text().split("\n## Unsupported\n")[1].split("\n## ")[0]
+    shown = [line.replace("`", "") for line in section.splitlines() if line.startswith("|")][2:]
+    assert shown == [row(group).replace("`", "") for group in GROUPS if group.support is Support.UNSUPPORTED]
