@@ -89,8 +89,9 @@ class QueueProcessingWorker(ABC):
         """
 
     def timer_expired(self, limit: int, events: list[dict[str, Any]], signal: int, frame: FrameType | None) -> None:
-        """An override runs after the time limit has ended ``consume``. The attempt fails, unless it raises
-        ``InterruptConsumeError``.
+        """Override this method to react to a timeout. Postroom first interrupts ``consume``, and then calls it.
+
+        Raise ``InterruptConsumeError`` here to end the job without a retry. Otherwise the attempt has failed.
 
         Args:
             limit: ``MAX_CONSUME_SECONDS``, in seconds.
@@ -202,12 +203,12 @@ queue_json_publish = queue_json_publish_rollback_unsafe
 def retry_event(
     queue_name: str, event: dict[str, Any], failure_processor: Callable[[dict[str, Any]], object]
 ) -> None:
-    """Enqueues a job again at once, up to three times.
+    """Retries a job by enqueueing a copy of its payload at once. After three retries, it gives up.
 
     Args:
         queue_name: A declared queue.
-        event: The payload. It is copied, and the copy's field ``failed_tries`` counts the calls.
-        failure_processor: Gets the payload instead at the fourth call.
+        event: The payload. The copy counts the failures in its field ``failed_tries``.
+        failure_processor: The function that is called with the payload when no retry is left.
     """
     event = {**event, "failed_tries": event.get("failed_tries", 0) + 1}
     if event["failed_tries"] <= MAX_REQUEST_RETRIES:

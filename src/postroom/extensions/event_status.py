@@ -66,10 +66,10 @@ class JobStatus(ResponseStruct, frozen=True):
         blocked_by: What keeps the job from starting: ``queue_pause``, ``key_pause``, ``queue_hold``, ``key_hold``, or
             else None.
         blocked_for: In how many seconds that hold ends.
-        state: An older, partial form of ``phase``: ``delayed``, ``ready``, ``running``, ``waiting``, ``done`` if a
-            result is kept, ``dead``, or else ``unknown``.
-        outcome: An older, partial form of ``phase``: ``succeeded``, ``failed``, ``cancelled``, ``dropped``, or else
-            None.
+        state: Prefer ``phase``, which says more. This is ``delayed``, ``ready``, ``running``, ``waiting``, ``done``
+            if a result is kept, ``dead``, or else ``unknown``.
+        outcome: Prefer ``phase``. This is ``succeeded``, ``failed``, ``cancelled`` or ``dropped``, or None if the job
+            is not known to have ended.
     """
 
     state: State

@@ -90,8 +90,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     options.
 
     The function is called with a ``Run``, whose methods checkpoint its steps, and with the arguments of ``enqueue``.
-    An async function gets an ``AsyncRun``. The function gets the methods of ``Job``. The arguments are stored as
-    JSON: the argument itself if there is one, and otherwise an object of them.
+    An async function gets an ``AsyncRun``. The function gets the methods of ``Job``. The arguments are stored as a
+    JSON object, by their names. A flow with a single parameter stores only its value.
 
     The flow's parallel steps go through the queue ``NAME.steps``, and its notifications through ``NAME.signals``.
 

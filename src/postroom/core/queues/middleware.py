@@ -32,14 +32,16 @@ AroundPublish = Callable[[str, list[Message]], Iterator[None]]
 def around_consume[F: AroundConsume | AsyncAroundConsume](function: F) -> F:
     """Registers middleware that runs around each attempt of a job in this process, or once around a batch.
 
-    What the job raises, including signals such as ``Retry``, is raised at the ``yield``. The middleware that is
-    registered first is the outermost.
+    The job runs at the ``yield``. If it raises an exception, even one such as ``Retry``, that is raised there too.
+    The middleware that is registered first is the outermost.
 
-    An async generator runs on the event loop of the async jobs, also around a job that is not async, which then sees
-    the context variables that it has set.
+    The middleware may be an async generator, which works for synchronous jobs too. It runs on the event loop that the
+    async jobs share, so it must not block. A synchronous job stays on its own thread, and sees the context variables
+    that the middleware has set.
 
     Args:
-        function: A generator function that takes the queue's name and a tuple of ``Event``, and yields once.
+        function: A generator function that yields once. It takes the queue's name, and a tuple with an ``Event`` for
+            each job. The tuple has several only for a batch.
 
     Raises:
         DeclarationError: The function is async and has no ``yield``.

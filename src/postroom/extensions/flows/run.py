@@ -51,7 +51,8 @@ class _Operations:
         """Returns the run with options for one ``step``, ``once``, ``each`` or ``all``, as in
         ``run.options(max_attempts=1).step(charge, order)``.
 
-        A step on a ``Queue``, and a child flow, have their own attempts and timeout.
+        A child flow has its own retries and timeout. So does a ``Queue`` that you pass instead of a function, as in
+        ``run.step(receipts, order)``. For such a step, those options raise ``DeclarationError``.
 
         Args:
             name: Identifies the step instead of its function, which can then be renamed or replaced while flows wait.
@@ -118,7 +119,8 @@ class Run(_Operations):
     run again, but returns its checkpoint at once. All other code runs every time. So side effects, and anything that
     can change, such as the time or a query, belong in a step.
 
-    If the flow is cancelled, ``JobCancelled`` is raised once, by the first method whose work is not over.
+    If the flow is cancelled, the first step, sleep or wait that has not finished raises ``JobCancelled``. Later steps
+    run as usual, so that they can clean up.
 
     Attributes:
         id (str): The id that ``enqueue`` has returned, which ``notify_flow`` takes.

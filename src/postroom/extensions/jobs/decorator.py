@@ -108,16 +108,15 @@ def job[**P, R](function: Callable[P, R], /) -> Job[P, R]: ...
 @overload
 def job(name: str | None = None, *, remote: bool = False, **options: Unpack[JobOptions]) -> _JobDecorator: ...
 def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
-    """Makes the decorated function a job: ``send_invite.enqueue(user_id=7)`` stores its arguments, and a worker calls
-    it with them. The function may be async, and gets the methods of ``Job``.
+    """Makes the decorated function a job, which a worker runs in the background::
 
-    Write ``@job``, or ``@job(…)`` with options. The arguments are stored as JSON, and validated against their
-    annotations. A key, as in ``order_by="user_id"``, is the name of a parameter, a tuple of such names, or a function
-    of the dict of arguments. Its value is a text, a whole number, a bool, a UUID, an enum, a date or time, a
-    ``Decimal``, a secret or a tuple of these.
+        @job(max_attempts=5)
+        def send_invite(user_id: int) -> None: ...
 
-    A worker runs the decorators above and below ``@job``. If all of them stand below it and accept keywords, they get
-    the arguments by their names.
+    ``send_invite.enqueue(7)`` then validates the arguments against their annotations, and stores them as JSON. A
+    worker calls the function with them.
+
+    Write ``@job``, or ``@job(…)`` with options. The function may be async, and gets the methods of ``Job``.
 
     Args:
         name: The name of the job and of its own queue, by default that of the function.
@@ -173,7 +172,8 @@ def job(name: Any = None, *, remote: bool = False, **options: Any) -> Any:
         cost_rate: What the jobs that start may cost on all workers together, as in ``"60000/m"``. It holds beside
             ``rate``. ``enqueue`` raises ``WrongPayload`` for a call that costs more than the whole amount.
         limit_by: A key, such as the customer, to which ``limit``, ``rate`` and ``cost_rate`` apply separately. The
-            keys take turns.
+            keys take turns. Give the name of a parameter, a tuple of such names, or a function that gets a dict of
+            the arguments. The same forms work for ``fair_by``, ``order_by`` and ``unique_by``.
         total_limit: Like ``limit``, but always for the whole queue, even with ``limit_by``.
         total_rate: Like ``rate``, but always for the whole queue.
         fair_by: A key, such as the customer. Customers take turns, and a customer who is alone gets every worker. If

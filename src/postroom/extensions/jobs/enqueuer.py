@@ -67,8 +67,8 @@ class Enqueuer[**P]:
             **kwargs: Its keyword arguments.
 
         Raises:
-            WrongPayload: The arguments do not fit the function or are too large, or one would be a marker such as
-                ``Depends(…)``.
+            WrongPayload: The arguments do not fit the function or are too large. Or you have left out an argument
+                whose default is a marker, such as FastAPI's ``Depends(…)``.
             NotPublished: The job was not stored.
             PublishUnknown: The job may have been stored.
             OutboxError: The database has no outbox, or refuses to store the job.
@@ -105,8 +105,8 @@ class Enqueuer[**P]:
         a time.
 
         Args:
-            calls: A dict or a tuple of arguments for each call. For a flow with one parameter, also the arguments
-                themselves. An item that fits in both ways is refused.
+            calls: A dict or a tuple of arguments for each call. If a flow has only one parameter, an item may also
+                be the argument itself. An item that could mean either is refused.
 
         Raises:
             PublishError: Some jobs were not stored, or may not have been. The error's ``unpublished`` has their ids.
@@ -144,8 +144,8 @@ class Enqueuer[**P]:
                 default is 0, and ``urgent`` is 1. For other values, the job needs a key, a limit or
                 ``priorities=True``.
             timeout: Replaces the job's time limit.
-            hard_timeout: The run time after which the job's process is killed, within a second unless Celery's tasks
-                run there too. If ``timeout`` is not given, it is the same.
+            hard_timeout: The run time after which the job's process is killed. That happens within a second, unless
+                Celery's tasks run there too. If you give no ``timeout``, this is also the job's timeout.
             job_id: 1 to 128 printable characters, by default a new ULID. Pass your own to enqueue the same job again
                 after ``PublishUnknown``. The tenant is appended, and on a shared queue ``@`` and the job's name. Both
                 count towards the length. The id is an idempotency key for flows and with ``once=True``;

@@ -43,7 +43,7 @@ class FoundJob(Struct, frozen=True):
         id: The id that ``enqueue`` has returned.
         queue: The name of its queue.
         name: The name of its job if the queue is shared, or else the one that it was enqueued with, if any.
-        state: ``delayed``, ``ready``, ``running``, ``waiting`` or ``dead``, as in ``JobStatus``.
+        state: ``delayed``, ``ready``, ``running``, ``waiting`` or ``dead``, like the ``state`` of a ``JobStatus``.
         arguments: Its arguments by name, or the payload of a ``Queue``, as JSON data with secrets masked. None if
             they cannot be read.
         tenant: Its tenant's name or schema, or ``name/schema`` if it has both. It is empty if there is no tenant.

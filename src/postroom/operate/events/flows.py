@@ -89,8 +89,8 @@ class Flow(Struct):
         turn: How often it has restarted.
         pause: Which pause keeps it from starting its next step, in words. It is empty if there is none.
         progress: What it had last reported when it came into this state.
-        tenant: Its tenant, as in ``FoundJob``. That of an ended flow with a random id is known as long as the history
-            has the flow.
+        tenant: Its tenant, as in ``FoundJob``. If the flow has ended and has a random id, its tenant is known only
+            as long as the history has the flow.
         set_aside: Why its latest notification has not ended its wait. It is empty if there was none.
     """
 
