@@ -84,6 +84,7 @@ nav:
       - "Recipe: a durable AI agent": how-to/agents.md
       - More recipes: how-to/recipes.md
   - Production:
+      - Checklist: production.md
       - Run and size workers: how-to/consumers.md
       - Choose a broker: reference/brokers.md
       - PostgreSQL: how-to/postgresql.md
@@ -94,6 +95,7 @@ nav:
       - Create tables with Alembic: how-to/alembic.md
       - Dashboard: how-to/dashboard.md
       - Alerts and monitoring: how-to/monitoring.md
+      - Pause and resume: how-to/pausing.md
       - Job history: how-to/history.md
       - Search and erase: how-to/search.md
       - Troubleshooting: troubleshooting.md
@@ -147,7 +149,6 @@ nav:
       - The dashboard in detail: reference/dashboard.md
       - Add-ons in detail: reference/add-ons.md
       - Message format: reference/messages.md
-      - What Postroom patches: reference/patches.md
       - Performance: performance.md
       - Public API and stability: reference/public-interface.md
       - Security policy: security-policy.md

@@ -72,6 +72,7 @@ SEE_ALSO = {
     "[search and erase](../how-to/search.md)": ["search", "erase"],
     "[retries](../how-to/retries.md)": ["dead"],
     "[cancelling](../how-to/cancel.md)": ["cancel"],
+    "[pausing](../how-to/pausing.md)": ["pause"],
     "[monitoring](../how-to/monitoring.md)": ["metrics"],
     "[deploying](../operations.md)": ["deploy"],
 }

@@ -32,8 +32,9 @@ how-to/history.md: retention cleanup
 how-to/postgresql.md: postgres pgbouncer
 how-to/rabbitmq.md: amqp
 reference/brokers.md: redis sqs sqlite
+production.md: ready launch go live
+how-to/pausing.md: maintenance window suspend
 operations.md: deploy systemd supervisor restart graceful shutdown logs
 containers.md: docker kubernetes k8s compose health check liveness probe autoscaling
 concepts.md: delivery glossary
 performance.md: benchmark throughput latency speed
-reference/patches.md: monkeypatch internals

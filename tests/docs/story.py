@@ -7,7 +7,7 @@
 - ``console``: after ``$`` a command; what follows is what it prints, ``…`` standing for anything. ``export`` and
   ``cd`` persist. Workers (except with ``--until-empty``) and ``relay`` run in the background, in terminals of their
   own. A block that does not begin with ``$`` is the next output of the latest background command; ``^C``
-  interrupts it.
+  interrupts it. ``postroom dashboard`` gets a free port, and is stopped when it has printed its link.
 """
 
 import os
@@ -21,6 +21,7 @@ import threading
 import time
 from pathlib import Path
 
+from testbed.rabbit import free_ports
 from testbed.waiting import TIMEOUT
 
 from .pages import Block
@@ -28,6 +29,7 @@ from .pages import Block
 _BACKGROUND_COMMAND = re.compile(
     r"\b(postroom worker|process_queue)\b(?!.* --until-empty)| relay\b(?! --create-tables)"
 )
+_DASHBOARD_ADDRESS = "127.0.0.1:8010"
 _FILE = re.compile(r"(?:# |<!-- )(?P<adds>Add to )?(?P<path>[\w./-]+\.(?:py|html))(?: -->)?\n")
 _REPLACEMENT = re.compile(r"# ([\w./-]+), replace the existing line\n")
 _VARYING_OUTPUT = re.compile(
@@ -39,6 +41,7 @@ _VARYING_OUTPUT = re.compile(
 _READ_ONLY_COMMANDS = (
     "cat ",
     "grep ",
+    "ls ",
     "postroom search ada",
     "postroom doctor",
     "postroom job",
@@ -125,12 +128,23 @@ class Story:
                 self._environment[key] = value
             elif command.startswith("cd "):
                 self._folder = (self._folder / command.removeprefix("cd ")).resolve()
+            elif command.startswith("postroom dashboard"):
+                self._run_dashboard(command, expected)
             elif _BACKGROUND_COMMAND.search(command):
                 self._background.append(Background(command, self._folder, self._environment))
                 if expected:
                     self._expect_from_background(expected)
             else:
                 self._run_command(command, expected)
+
+    def _run_dashboard(self, command: str, expected: str) -> None:
+        (port,) = free_ports(1)
+        address = f"127.0.0.1:{port}"
+        dashboard = Background(f"{command} --listen {address}", self._folder, self._environment)
+        try:
+            dashboard.expect(expected.replace(_DASHBOARD_ADDRESS, address))
+        finally:
+            dashboard.end()
 
     def _run_command(self, command: str, expected: str) -> None:
         if command == "python manage.py test":
