@@ -1,8 +1,8 @@
 """Classifies every setting, task option and signal of Celery by what it does on Postroom.
 
 A name is honoured if the code of Celery that reads it also runs on Postroom, as publishing, the tracer and the result
-backends do, or if this package does the same. Tests compare these lists with the installed Celery, and the unsupported
-names with ``docs/reference/celery.md``.
+backends do, or if this package does the same. Tests compare these lists with the installed Celery, and the
+unsupported names with ``docs/reference/celery.md``.
 """
 
 from enum import StrEnum
