@@ -56,9 +56,12 @@ WITH_METHODS = (
 
 
 def documented(function: Any, owner: object) -> set[str]:
-    """Returns the names in a docstring's sections, and in those of the functions that it refers to for them."""
+    """Returns the names in a docstring's sections, and in those of the functions that it refers to for them. Options
+    that it says are refused count too."""
     text = inspect.getdoc(function) or ""
     names = set(re.findall(r"^    \**(\w+): ", text, re.MULTILINE))
+    for refused in re.findall(r"refuses\s``(\w+)``\sand\s``(\w+)``", text):
+        names.update(refused)
     for like, does in re.findall(r"(?:like|those\sof)\s``([\w.]+)``|as\s``([\w.]+)``\sdoes", text):
         other = like or does
         if hasattr(owner, other):

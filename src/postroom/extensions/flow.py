@@ -104,6 +104,8 @@ class DeclareFlow(HandlerDecorator, frozen=True):
     A flow refuses ``order_by`` and ``unique_by``, because it is enqueued again whenever it resumes. To start only one
     flow for a key, give it a ``job_id``. Instead of ``once``, use ``Run.once``.
 
+    A flow runs no batches, so it refuses ``batch_size`` and ``batch_seconds``.
+
     Args:
         queue: A ``Queue`` or a name, by default that of the function. Flows do not share a queue.
         name: The name of the flow and of its queue, instead of ``queue``.
@@ -129,8 +131,6 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             one, and so does each parallel step.
         search_by: Up to 10 fields of the arguments' JSON by which finished flows can be found in the history. The
             only parameter of a flow is stored without its name, so search for its value alone.
-        batch_size: It is refused, because a flow runs no batches.
-        batch_seconds: It is refused too.
 
     Raises:
         DeclarationError: The function cannot be a flow, or an option is invalid.
