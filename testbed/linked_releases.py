@@ -65,7 +65,7 @@ class Releases:
         self._folder = folder
         self._broker = broker
         self._is_django = is_django
-        self._settings = {"broker": broker, "worker": True, "secrets": "password"}
+        self._settings = {"broker": broker, "secrets": "password"}
         if live_port is not None:
             self._settings |= {"live_secret": "for tests only " * 3, "live_url": f":{live_port}/live/"}
         self._newest = 0

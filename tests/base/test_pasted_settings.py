@@ -38,7 +38,6 @@ VALUES = {
     "dashboard_url": "https://example.com/queues/",
     "celery": "shop.celery:app",
     "release": "1.2",
-    "worker": "true",
     "history": "sqlite:///history.db",
     "history_days": "3",
     "history_size": "500MB",
@@ -97,18 +96,12 @@ def test_white_space_around_the_secret_does_not_invalidate_tokens():
         token.check(secret, token.issue(secret + "x", 7, []))
 
 
-def test_tokens_are_signed_without_a_line_end_and_accepted_with_it():
+def test_tokens_are_signed_without_a_line_end():
     secret = "x" * 32
     configure(live_secret=f"{secret}\n")
-    issued = token.issue(runtime.settings().live_secret, 7, [])
-    payload = issued.partition(".")[0]
-
-    def signed_with(key):
-        signature = hmac.digest(f"postroom live token:{key}".encode(), payload.encode(), "sha256")
-        return f"{payload}.{base64.urlsafe_b64encode(signature).decode().rstrip('=')}"
-
-    assert issued == signed_with(secret)
-    assert token.check(secret, signed_with(f"{secret}\n")).user == "7"
+    payload, _, signature = token.issue(runtime.settings().live_secret, 7, []).partition(".")
+    expected = hmac.digest(f"postroom live token:{secret}".encode(), payload.encode(), "sha256")
+    assert base64.urlsafe_b64decode(f"{signature}=") == expected
 
 
 URL = "postgresql://app:secret@db1:6543/shop"

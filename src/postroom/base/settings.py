@@ -101,7 +101,6 @@ class Settings(Struct):
     history_days: float | None = None
     history_size: int | None = None
     keep_details: DetailLevel = DetailLevel.NOTHING
-    worker: bool | None = None
     base_dir: str = ""
     sources: dict[str, str] = {}
 
@@ -306,15 +305,6 @@ def _parse_keep_details(value: object, source: str) -> DetailLevel:
     )
 
 
-def _parse_worker(value: object, source: str) -> bool:
-    if str(value).lower() in ("true", "1", "yes", "on"):
-        return True
-    raise SettingsError(
-        f"worker from {source} is {masked(repr(value)):.80}, but every worker runs jobs side by side: remove this"
-        " setting, and declare limit=1 on a job that must run one at a time"
-    )
-
-
 def _parse_programs(value: object, source: str) -> dict[str, list[str]]:
     import shlex
 
@@ -338,7 +328,6 @@ def _parse_programs(value: object, source: str) -> dict[str, list[str]]:
 
 
 PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
-    "worker": _parse_worker,
     "programs": _parse_programs,
     "encryption_keys": _parse_encryption_keys,
     "live_secret": _parse_live_secret,

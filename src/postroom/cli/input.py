@@ -57,7 +57,6 @@ def add_pool_size(parser: Any) -> None:
 
 def add_worker_size_and_grace(parser: Any) -> None:
     """Adds the options of ``run`` and ``deploy`` that they pass on to the worker."""
-    parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)  # It has no effect.
     parser.add_argument(
         "--max-concurrency",
         metavar="N",

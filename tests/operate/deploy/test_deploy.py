@@ -100,17 +100,6 @@ def test_a_declared_timeout_gets_its_grace_although_it_equals_the_default(local:
     assert "--grace=300 " in local.command("deploy", "systemd").out
 
 
-@pytest.mark.medium
-def test_the_setting_worker_has_no_effect_and_cannot_be_turned_off(local: Project) -> None:
-    command = " worker --app=shop --grace=25 --shared"
-    (local.folder / "shop" / "__init__.py").write_text("import postroom\npostroom.configure(worker=True)\n")
-    assert command in local.ok("deploy", "systemd", "--worker")
-    passed_on(local, POSTROOM_WORKER="false")
-    refused = local.command("deploy", "systemd")
-    assert refused.status == 1
-    assert "(POSTROOM_WORKER) is 'false', but every worker runs jobs side by side: remove this setting" in refused.err
-
-
 def test_every_worker_gets_the_max_concurrency(local: Project) -> None:
     add_job(local, "export", "job", "dedicated=True")
     text = local.ok("deploy", "supervisor", "--max-concurrency", "256")

@@ -294,7 +294,6 @@ def configure(
     publish_timeout: Duration | None = None,
     management: str | None = None,
     outbox: str | None = None,
-    worker: bool | None = None,
     programs: Mapping[str, str | Sequence[str]] | None = None,
     live_secret: str | None = None,
     live_url: str | None = None,
@@ -326,7 +325,6 @@ def configure(
         management: The URL of RabbitMQ's management API, which tells commands more than AMQP does.
         outbox: The function that connects to the database of the outbox, ``"shop.database:connect"``, for
             ``postroom relay``.
-        worker: Has no effect. Only True is accepted.
         programs: What ``postroom run`` starts beside the workers: ``{"web": "python manage.py runserver"}``.
         live_secret: Signs the tokens of browsers that receive live events.
         live_url: Where browsers find the live server, ``"/live/"`` by default. ``":8001/live/"`` is a port of the

@@ -122,7 +122,7 @@ class Observer:
         """Returns the values at which the walk starts, by the names that an error shows."""
         settings = runtime.settings()
         # A service gets these from its command line, or must not keep them for longer than one release.
-        names = [name for name in SETTINGS if name not in ("app", "worker", "release")]
+        names = [name for name in SETTINGS if name not in ("app", "release")]
         roots = {f"postroom.{name}": getattr(settings, name) for name in names}
         roots |= {f"the options of {queue}": repr(each.options) for queue, each in registry.assignments().items()}
         django = imported("django.conf")
