@@ -8,7 +8,6 @@ import secrets
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
-from urllib.parse import urlencode
 
 import msgspec
 from asgiref.sync import sync_to_async
@@ -114,12 +113,11 @@ def page_options(request: Any, scope: Scope) -> dict[str, object] | None:
             request.live_logout = True
         return None
     request.live_cookies = grant.cookies()
-    query = f"?{urlencode({'scope': encoded})}" if scope else ""  # a cached older script ignores the option
     return {
         **grant.options(),
         "url": live_url(),
         "since": request.live_position,
-        "renew": get_script_prefix().rstrip("/") + TOKEN_PATH + query,
+        "renew": get_script_prefix().rstrip("/") + TOKEN_PATH,
         "scope": scope,
         "method": request.method,
     }

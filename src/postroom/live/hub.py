@@ -9,7 +9,7 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -56,7 +56,7 @@ BROKER_LOST: Final = "this server has lost the broker"
 STOPS: Final = "this server stops"
 
 SCOPED: Final = "scoped"
-"""The path below the server's address at which pages with a scope connect."""
+"""The path below the server's address at which the live.js of release 0.11 connects a page with a scope."""
 
 MODULE: Final = Path(__file__).parents[1] / "django" / "static" / "postroom" / "live.js"
 MODULE_HEADERS: Final = {"Cache-Control": "max-age=300", "Access-Control-Allow-Origin": "*"}
@@ -217,13 +217,9 @@ class Hub:
             raise RequestRefused(403, f"pages of {origin[:200]} may not connect: add it to the setting live_origins")
         return {**common, "Access-Control-Allow-Origin": origin, "Access-Control-Allow-Credentials": "true"}
 
-    def claims(
-        self, token: str, authorization: str, cookie: Callable[[str], str | None], query: Container[str]
-    ) -> Claims:
+    def claims(self, token: str, authorization: str, cookie: Callable[[str], str | None]) -> Claims:
         """Returns the claims of the token that ``choose_token`` chooses. Raises RequestRefused if it is missing,
         invalid, expired or revoked."""
-        if "legacy" in query:  # After a failed attempt, a cached live.js may try the cookie of another tab.
-            raise RequestRefused(503, "this server needs the page's own token")
         try:
             claims = check(self._secret, choose_token(token, authorization, cookie), cookie)
         except BadToken as error:

@@ -84,7 +84,7 @@ class LiveServer:
             if request.method == "OPTIONS":
                 return web.Response(status=204, headers={**headers, **PREFLIGHT})
             authorization = request.headers.get("Authorization", "")
-            claims = self._hub.claims(_page_token(request), authorization, request.cookies.get, request.query)
+            claims = self._hub.claims(_page_token(request), authorization, request.cookies.get)
             position = request.headers.get("Last-Event-ID") or request.query.get("since", "")
             if self._hub.broker_lost and not wants_stream:
                 raise RequestRefused(503, BROKER_LOST)

@@ -33,8 +33,6 @@ LIFETIME: Final = 3600.0
 MAX_TOKEN_LENGTH: Final = 3900  # leaves room for the cookie's name and attributes
 MAX_JSON: Final = 65_536  # bytes of a payload after decompression
 _BOUND: Final = "~"
-_SECRET_ENDINGS: Final = ("", "\n", "\r\n", "\r", " ")
-"""Release 0.10 signs with a secret that still has one of these endings, so its tokens are accepted too."""
 
 
 class Claims(Struct, frozen=True):
@@ -128,9 +126,8 @@ def check(secret: str, token: str, cookie: Callable[[str], str | None] = lambda 
     payload, _, signature = token.partition(".")
     if not signature or len(token) > MAX_TOKEN_LENGTH or not token.isascii():
         raise BadToken("there is no token" if not token else "the token is damaged")
-    keys = (strip_invisible(secret) + ending for ending in _SECRET_ENDINGS)
-    expected = (_signature(key, payload, "bound token" if bound else "token") for key in keys)
-    if not any(hmac.compare_digest(_text(candidate), signature) for candidate in expected):
+    expected = _signature(strip_invisible(secret), payload, "bound token" if bound else "token")
+    if not hmac.compare_digest(_text(expected), signature):
         raise BadToken("the token was not signed with this application's secret")
     try:
         unpacked = zlib.decompressobj().decompress(urlsafe_b64decode(payload + "=" * (-len(payload) % 4)), MAX_JSON)

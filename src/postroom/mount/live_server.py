@@ -113,7 +113,7 @@ class MountedServer:
             headers = hub.headers(request.headers.get("origin"), request.headers.get("host", ""))
             token = request.headers.get(HEADER.lower(), "")
             authorization = request.headers.get("authorization", "")
-            claims = hub.claims(token, authorization, request.cookie, request.parameters())
+            claims = hub.claims(token, authorization, request.cookie)
             if hub.broker_lost:
                 raise RequestRefused(503, BROKER_LOST)
             if request.method == "POST":

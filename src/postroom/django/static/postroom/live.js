@@ -109,7 +109,7 @@ function open(options, granted) {
   if (scoped) renew?.searchParams.set("scope", JSON.stringify(Object.fromEntries(scope)));
   if (headers) renew?.searchParams.set("repeats_headers", "");
   let mounted = false; // the application serves the events itself, and checks the login at each request
-  let address = options.url === undefined ? "" : serverAddress(options.url, location, scoped);
+  let address = options.url === undefined ? "" : serverAddress(options.url, location);
   const followsGrants = Boolean(renew && (!address || options.tag)); // an address that a script has chosen stays
   let hasUser = options.user !== undefined; // otherwise the next grant says whose page this is
   let needsToken = !address || (scoped && !token);
@@ -261,7 +261,7 @@ function open(options, granted) {
     }
     if (rights !== undefined || !address) rights = grant.rights;
     if (foreign) return;
-    const named = followsGrants && grant.url && renew ? serverAddress(grant.url, renew, scoped) : address;
+    const named = followsGrants && grant.url && renew ? serverAddress(grant.url, renew) : address;
     if (named !== address) {
       tabs.leave();
       address = named;
@@ -289,7 +289,7 @@ function open(options, granted) {
     (renewals = renewals.then(async () => {
       if (stopped()) return false;
       const grant = renew ? await askForGrant(renew, headers, !address) : null;
-      // An application of an earlier release gives no token, and has ignored the scope.
+      // A view that only sets the cookie gives no token, and has ignored the scope.
       if (stopped() || grant === undefined || (grant && scoped && !grant.token)) return false;
       if (grant) adopt(grant);
       else logOut();
@@ -414,15 +414,9 @@ const rank = (name) => (name === "poll" ? 2 : name === "stream" ? 1 : 0);
 /** Returns the ms until the next attempt. @param {number} failures */
 const backoff = (failures, longest = LONGEST_PAUSE) => Math.random() * Math.min(longest, 500 * 2 ** failures);
 
-/**
- * Returns where to connect. A page with a scope uses a path that is missing on servers which would ignore its token.
- *
- * @param {string} url @param {URL | Location} base @param {boolean} scoped
- */
-function serverAddress(url, base, scoped) {
-  const address = new URL(url.startsWith(":") ? `//${base.hostname}${url}` : url, base.href);
-  if (scoped) address.pathname += "scoped";
-  return address.href;
+/** Returns where to connect. @param {string} url @param {URL | Location} base */
+function serverAddress(url, base) {
+  return new URL(url.startsWith(":") ? `//${base.hostname}${url}` : url, base.href).href;
 }
 
 /**
