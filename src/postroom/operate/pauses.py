@@ -160,7 +160,7 @@ class PauseWatch:
             others = f" and {pluralize(len(unconfirmed) - 1, 'other queue')}" if unconfirmed[1:] else ""
             unknown.append(
                 f"a worker of {unconfirmed[0]}{others} has not confirmed the pause, and may still run jobs. "
-                "It may be frozen or disconnected, or run an earlier release of Postroom"
+                "It may be frozen or disconnected"
             )
         if awaits_idle and self._broker.other_processes:
             unknown += self._describe_missing_workers(reports_by_queue)

@@ -180,24 +180,3 @@ def test_a_job_that_kills_its_whole_worker_is_buried(simulated, looks):
             simulated.stop(consumer)
     assert list(simulated.reasons("plain")) == [poison]
     assert simulated.ns() == ["healthy"]
-
-
-@pytest.mark.rabbitmq
-@pytest.mark.medium
-def test_a_worker_deletes_the_queues_of_former_notes(broker, rabbit_node, monkeypatch):
-    monkeypatch.setattr("postroom.brokers.rabbitmq.expiry.MAX_INTERVAL", 0.2)
-    kinds = {"postroom.suspects": "quorum", "postroom.returns": "stream"}
-    with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
-
-        def exists(name):
-            try:
-                with connection.channel() as channel:
-                    channel.queue_declare(name, passive=True)
-            except pika.exceptions.ChannelClosedByBroker:
-                return False
-            return True
-
-        for name, kind in kinds.items():
-            connection.channel().queue_declare(name, durable=True, arguments={"x-queue-type": kind})
-        with closing(Consumer(broker)):
-            assert until(lambda: not any(map(exists, kinds)), 30)

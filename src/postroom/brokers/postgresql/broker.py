@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import structs
 
 from postroom.base.wire.message import Headers, Message
-from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import end_of_prefix
 from postroom.base.wire.stream import Entry, StreamReader
@@ -175,8 +174,6 @@ class PostgreSQLBroker(TableBroker):
     def set_paused(self, queue: str, paused: bool) -> None:
         with self._use() as connection:
             connection.execute(SET_PAUSED, (queue, paused))
-            if queue == ALL_QUEUES:  # An earlier release would list the row as a queue.
-                connection.execute("DELETE FROM postroom.queues WHERE name = $1 AND NOT paused", (queue,))
             connection.notify("")
 
     def is_paused(self, queue: str) -> bool:

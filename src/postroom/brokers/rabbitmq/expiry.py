@@ -21,7 +21,6 @@ from .connecting import ConnectionFactory, log
 from .declaring import probably_exists, queue
 from .rotation import CarefulReader, keep_all
 
-FORMER_NOTES: Final = ("postroom.suspects", "postroom.returns")  # of release 0.10; they hold no events
 MAX_INTERVAL: Final = 86_400.0
 """The most seconds between two renewals by one consumer. The time is random, so that consumers take turns, and so
 that those which never run for a whole day renew too."""
@@ -46,8 +45,7 @@ async def keep_renewing(
 
 
 async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Collection[str]) -> None:
-    """Renews each queue that exists and that this account may read, and deletes the ``FORMER_NOTES``. Raises
-    BrokerError."""
+    """Renews each queue that exists and that this account may read. Raises BrokerError."""
     for name in (*map(delays.rung, range(delays.RUNGS)), *map(topology.dead, queues), delays.UNROUTABLE):
         try:
             with suppress(NotPermitted):
@@ -56,10 +54,6 @@ async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Coll
             if not connection.alive:
                 raise
             log.warning(_FAILURE, f"the RabbitMQ queue {name!r}", error)
-    for name in FORMER_NOTES:  # A worker that still uses them creates them again.
-        with suppress(NotPermitted):
-            if await connection.counts(name) is not None:
-                await connection.call("queue_delete", queue=name)
 
 
 async def _renew_queue(connection: AMQPConnection, reader: CarefulReader, name: str) -> None:

@@ -49,7 +49,7 @@ class IOThread[S: Service]:
 
     def _run(self, started: Lock) -> None:
         _running.add(self)
-        process_hooks.disconnecting_at_exit[self] = IOThread.stop
+        process_hooks.disconnect_at_exit(self, IOThread.stop)
         try:
             # The loop is created here, because under gevent it belongs to the thread that creates it.
             with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:

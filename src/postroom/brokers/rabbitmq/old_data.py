@@ -85,7 +85,7 @@ async def _free(connection: AMQPConnection) -> None:
         while time.monotonic() < caught.until:
             await visit(connection, CAUGHT.name, caught.requeue_missing, caught.set_aside)
             await asyncio.sleep(IDLE_TIMEOUT)
-    finally:  # also on exit: if release 0.1 runs next, the duplicates would pile up
+    finally:  # also on exit, or the duplicates would pile up
         await channel.call("queue_unbind", **catch_all_binding)
     await asyncio.sleep(IDLE_TIMEOUT)  # for events in flight, which would be deleted with the queue
     await visit(connection, CAUGHT.name, caught.requeue_missing, caught.set_aside)

@@ -13,7 +13,7 @@ from postroom.brokers.session import Listener
 from . import absences, census, notices, offers, transfers
 from .cancelled_events import CancelledEvent, CancelledEvents
 from .session_link import SessionLink
-from .shards import Shard, ShardShare
+from .shards import Shard
 from .subscriptions import Subscriptions
 
 _Message = census.Question | offers.Offer | transfers.RoomQuestion | transfers.Transfer
@@ -32,15 +32,12 @@ class SessionNotices:
         self._cancelled = cancelled
 
     def on_notice(self, notice: notices.Notice, address: str) -> None:
-        """Handles a notice about one of this session's queues: checks again whether the queue is paused, accepts a
-        shard, or passes a question to the listener and sends the answer to ``address``. Remembers an event that is
-        cancelled in advance."""
+        """Handles a notice about one of this session's queues: checks again whether the queue is paused, or passes a
+        question to the listener and sends the answer to ``address``. Remembers an event that is cancelled in
+        advance."""
         if isinstance(notice, str):
             self._link.absences.forget(absences.owner(notice))
-            if found := self._find_shard(notice):  # This is how release 0.10 offers a shard.
-                share, shard = found
-                share.accept(shard)
-            elif notice in self._subscriptions.queues:
+            if notice in self._subscriptions.queues:
                 self._subscriptions.realign(self._subscriptions.by_name[notice], fresh=True)
             elif notice == ALL_QUEUES:
                 for queue in self._subscriptions.queues.values():
@@ -83,9 +80,11 @@ class SessionNotices:
 
     def _on_offer(self, offer: offers.Offer) -> bytes | None:
         """Handles the offer if it is of one of this session's shards, and returns any confirmation."""
-        if not (found := self._find_shard(offer.shard)):
+        shard = self._subscriptions.by_name.get(offer.shard)
+        if not isinstance(shard, Shard):
             return None
-        share, shard = found
+        share = self._subscriptions.queues[shard.events_of].share
+        assert share is not None
         return b"{}" if share.receive(shard, offer) else None
 
     def _count_consumers(self, question: census.Question) -> bytes:
@@ -98,12 +97,3 @@ class SessionNotices:
             if recent_count:
                 answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)
         return msgspec.json.encode(answer)
-
-    def _find_shard(self, name: str) -> tuple[ShardShare, Shard] | None:
-        """Returns this session's share and its subscription, if the RabbitMQ queue is one of its shards."""
-        subscription = self._subscriptions.by_name.get(name)
-        if not isinstance(subscription, Shard):
-            return None
-        share = self._subscriptions.queues[subscription.events_of].share
-        assert share is not None
-        return share, subscription

@@ -293,7 +293,7 @@ class Shard(RabbitMQSubscription):
         with suppress(BrokerError):
             _, sessions = await self._owner.link.count(channel.connection, topology.members(self.events_of))
             # Any session may be a standby, which gets the shard at once. So all must confirm that they know the
-            # running events, which release 0.10 never does. An account that may not count gets 0.
+            # running events. An account that may not count gets 0.
             _, consumers = await self._owner.link.count(channel.connection, self.queue)
             return consumers > 0 and await self._offer(channel, handover, is_vacant=False, reader_count=sessions)
         return False

@@ -1,7 +1,6 @@
 """Redacts the errors that release 0.10 has stored, and computes the kinds of errors as release 0.1 does.
 
-Events carry that kind too, because workers of 0.1 may read them during a deploy, and because the errors that it
-stored have this kind as their key: see ``workers.py``."""
+Events carry that kind too, because the errors that 0.1 has stored have this kind as their key: see ``workers.py``."""
 
 import re
 from contextlib import suppress
