@@ -4,9 +4,11 @@ from datetime import date
 from decimal import Decimal
 
 import pytest
+from msgspec import structs
 from pydantic import BaseModel
 
 from postroom import flow, job
+from postroom.extensions.calls.definition import JobDefinition
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -52,3 +54,19 @@ def test_an_option_does_not_change_what_a_step_gets(postroom, options, annotatio
     flow("close")(lambda run: run.step(book, rows, day)).enqueue()
     postroom.drain()
     assert arrived == [rows, day]
+
+
+def test_a_flows_call_that_release_0_10_has_stored_keeps_its_types(postroom, monkeypatch):
+    arrived = []
+
+    @job(max_attempts=2)
+    def book(price, day) -> None:
+        arrived.extend([price, day])
+
+    stored = b'{"price":"1.10","day":"2030-01-01","postroom-shapes":{"price":"Decimal","day":"date"}}'
+    closing = flow("close")(lambda run: run.step(book, "replaced", "replaced"))
+    closing.enqueue()
+    content = JobDefinition.content
+    monkeypatch.setattr(JobDefinition, "content", lambda *call: structs.replace(content(*call), body=stored))
+    postroom.drain()
+    assert arrived == [Decimal("1.10"), date(2030, 1, 1)]

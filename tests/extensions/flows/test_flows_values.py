@@ -8,6 +8,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, StrEnum
 from functools import partial
+from pathlib import PurePosixPath
 from typing import Any, Literal, TypedDict
 from uuid import UUID
 
@@ -106,8 +107,16 @@ def groups(_) -> defaultdict[str, list[Paid]]:
     return defaultdict(list, a=[Paid(date(2026, 1, 2))])
 
 
+def buffer(_):
+    return bytearray(b"\x00\xff")
+
+
+def pure_path(_):
+    return PurePosixPath("a/b")
+
+
 STEPS = [items, maybe, either, receipt, rendered, safe, amounts, without_annotation]
-STEPS += [charge, charges, payment, counts, groups]
+STEPS += [charge, charges, payment, counts, groups, buffer, pure_path]
 
 
 @pytest.mark.parametrize("parallel", [False, True])

@@ -15,8 +15,8 @@ from .message import MAX_HEADER_TEXT_BYTES, Headers, Message
 from .records import is_pydantic
 
 SHAPES: Final = "postroom-shapes"
-"""The field for the types of a job's arguments, if they are too many for a header or a flow sends them. It is no
-argument itself."""
+"""The field for the types of a job's arguments, if they are too many for a header. A flow of release 0.11 or earlier
+has its shapes there instead. It is no argument itself."""
 
 MAX_MODEL_DEPTH: Final = 5
 """How many levels of nested models are searched for unset fields."""

@@ -2,7 +2,7 @@
 
 An annotation decides the type. A *shape* beside the JSON records what the annotation does not bring back, so that
 every replay sees the value that was returned. It has the note of ``restoring``, as a job's call does, and the classes
-of ``exact_classes``. For a value without an annotation it begins with ``shape_of``, which release 0.10 reads too.
+of ``exact_classes``. For a value without an annotation it begins with ``shape_of``.
 """
 
 from collections.abc import Callable, Iterator
@@ -45,8 +45,6 @@ _ALL_KEYS: Final = "all_keys"
 """The key of a shape which says that the value's TypedDicts have keys that their classes do not name."""
 _TYPES: Final = "types"
 """The key of a shape that has the note of ``restoring``."""
-_NAMES_IN_SHAPES: Final = {"PurePath": "Path", "bytearray": None, "str": None}
-"""Replaces the names of scalars that release 0.10 does not know."""
 _VAGUE: Final = (Any, object, dict, list, set, frozenset)
 """Annotations that do not say what is inside."""
 _ENVELOPE: Final = b'{"result":'
@@ -420,7 +418,7 @@ def shape_of(value: Any) -> Any:
 def _scalar_name(value: Any) -> str | None:
     cls: Any = type(value)
     name = "int" if isinstance(value, int) else scalar_name(cls)
-    return _NAMES_IN_SHAPES.get(name or "", name)
+    return None if name == "str" else name
 
 
 def _item_shapes(values: Iterator[Any]) -> dict[str, Any]:

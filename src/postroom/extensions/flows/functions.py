@@ -6,7 +6,7 @@ are refused.
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -18,13 +18,11 @@ import msgspec
 
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import UNREADABLE, signature, type_hint
-from postroom.base.wire.call_details import SHAPES
 from postroom.base.wire.recorded_classes import RecordedClasses, value_type
 from postroom.base.wire.reply import WrongReply, encode_result
-from postroom.base.wire.values import ANY, UncheckedType, ValueType, apply_shape, is_vague, shape_of
+from postroom.base.wire.values import ANY, UncheckedType, ValueType, apply_shape, is_vague
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import current, is_own_package
-from postroom.extensions.calls.arguments import fields_in
 
 from .bytecode import ReadConstants, vocabulary, walk_code, written_constants
 
@@ -231,32 +229,6 @@ def _convert_arguments(
             bound.arguments[name] = {key: convert(key, value_type, item) for key, item in value.items()}
         else:
             bound.arguments[name] = convert(name, value_type, value)
-
-
-def with_shapes(job: Callable[..., Any], payload: Mapping[str, Any], body: bytes) -> bytes:
-    """Returns the body of a job's call with the shapes of the arguments whose annotations leave their types open. A
-    worker of release 0.10 reads these, and not the call's header."""
-    shapes = {name: shape_of(value) for name, value in payload.items() if _is_vague(job, name)}
-    shapes = {name: shape for name, shape in shapes.items() if shape is not None}
-    fields = fields_in(body) or {}
-    return msgspec.json.encode({**fields, SHAPES: shapes}) if shapes and SHAPES not in fields else body
-
-
-def with_shapes_restored(job: Callable[..., Any], payload: Any, body: bytes) -> Any:
-    """Reverses ``with_shapes``, except for an argument that a deploy has since annotated or upgraded."""
-    fields = fields_in(body) or {}
-    if SHAPES not in fields:
-        return payload
-    arguments = dict(payload)
-    for name, shape in msgspec.json.decode(fields[SHAPES]).items():
-        if name in arguments and _is_vague(job, name) and arguments[name] == ANY.decode(bytes(fields[name]), ""):
-            arguments[name] = apply_shape(arguments[name], shape)
-    return arguments
-
-
-@lru_cache(1000)
-def _is_vague(function: Callable[..., Any], name: str) -> bool:
-    return is_vague(type_hint(function, name))
 
 
 def portable_arguments(

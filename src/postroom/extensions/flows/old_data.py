@@ -1,15 +1,20 @@
 """Reads the checkpoints and events of flows that earlier releases have begun."""
 
 from collections.abc import Callable
+from functools import lru_cache
 from types import CodeType
 from typing import Any, Final
 
 import msgspec
 
+from postroom.base.system.annotations import type_hint
 from postroom.base.wire import headers as h
+from postroom.base.wire.call_details import SHAPES
 from postroom.base.wire.message import Message
 from postroom.base.wire.step_key import StepKey
+from postroom.base.wire.values import ANY, apply_shape, is_vague
 from postroom.extend import SweepAction, broker
+from postroom.extensions.calls.arguments import fields_in
 from postroom.extensions.results.retries import retry_while_unavailable
 
 from .bytecode import loaded_constants
@@ -71,3 +76,21 @@ def dead_children(queue: str, step: StepKey) -> dict[str, str]:
 
     retry_while_unavailable(lambda: broker().sweep_dead(queue, collect_id))
     return ids_by_header
+
+
+def with_shapes_restored(job: Callable[..., Any], payload: Any, body: bytes) -> Any:
+    """Returns the arguments of a flow's call to a job with their types, which release 0.10 has stored only as shapes
+    in the body. An argument stays as it is if a deploy has since annotated or upgraded it."""
+    fields = fields_in(body) or {}
+    if SHAPES not in fields:
+        return payload
+    arguments = dict(payload)
+    for name, shape in msgspec.json.decode(fields[SHAPES]).items():
+        if name in arguments and _is_vague(job, name) and arguments[name] == ANY.decode(bytes(fields[name]), ""):
+            arguments[name] = apply_shape(arguments[name], shape)
+    return arguments
+
+
+@lru_cache(1000)
+def _is_vague(function: Callable[..., Any], name: str) -> bool:
+    return is_vague(type_hint(function, name))

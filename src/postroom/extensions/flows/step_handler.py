@@ -25,21 +25,13 @@ from postroom.extensions.calls.arguments import Arguments
 from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.states import StepState
 
-from . import lost_result
+from . import lost_result, old_data
 from .application_time import ApplicationTime
 from .corrections import note_used_key
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
 from .failure import FAILURES, FinalFailure, check_attempts, failure_of, failure_of_burial, is_last
-from .functions import (
-    function_at,
-    is_async,
-    location_of,
-    result_type,
-    result_type_of_handler,
-    typed,
-    with_shapes_restored,
-)
+from .functions import function_at, is_async, location_of, result_type, result_type_of_handler, typed
 from .messages import JobCall, ParallelCall
 from .renamed_jobs import present_location
 from .step_context import call_function, call_in_thread, call_step, idempotent, unless_cut_short
@@ -201,7 +193,8 @@ def for_job(
     options = msgspec.json.decode(h.text(event.headers, h.STEP_OPTIONS), type=JobCall)
 
     def prepare() -> Prepared:
-        args, keywords = arguments.as_called(with_shapes_restored(function, payload, event.body), event.headers)
+        restored = old_data.with_shapes_restored(function, payload, event.body)
+        args, keywords = arguments.as_called(restored, event.headers)
         return function, partial(call, args, keywords)
 
     return StepHandler(

@@ -49,7 +49,6 @@ from .functions import (
     reference,
     result_type,
     result_type_of_handler,
-    with_shapes,
 )
 from .messages import JobCall, ParallelCall
 from .signals import has_flow
@@ -166,15 +165,12 @@ class ParallelItems(Struct):
         return events
 
     def _message_for_job(self, job: JobDefinition, call: ParallelCall, inherited: Headers, priority: int) -> Message:
-        args = tuple(call.args)
-        content = job.content(args, call.kwargs)
-        body = content.body
+        content = job.content(tuple(call.args), call.kwargs)
         headers = inherited | content.headers
         if not job.is_flow:
-            body = job.route.check_size(with_shapes(job.function, job.arguments.payload(args, call.kwargs), body))
             headers |= self._job_headers(once=call.once)
         options = PublishOptions(priority=nearest_priority(job.route, priority))
-        return job.message(Content(body, headers), options)
+        return job.message(Content(content.body, headers), options)
 
     def _job_headers(self, once: bool) -> Headers:
         call = JobCall(
