@@ -1,4 +1,4 @@
-"""Publishes the events of the schedules.
+"""Publishes the events of the schedules in Django's database. ``extensions.schedules`` decides which are due.
 
 The next time of a schedule is stored in the same transaction as its events, which go through the outbox. So each
 event is published once, however often this handler is killed.
@@ -6,7 +6,6 @@ event is published once, however often this handler is killed.
 ``QuerySet.update`` does not recalculate a schedule's next time, so its old times apply once more.
 """
 
-import logging
 from datetime import UTC, datetime, timedelta
 
 from django.db import DatabaseError
@@ -18,12 +17,10 @@ from postroom.django.routing import atomic_for, postroom_database
 from postroom.errors import OutboxError
 from postroom.extend import PublishOptions, assign_queue, find_route, message_of, send
 from postroom.extensions.schedules.previous_runs import PreviousRun, PreviousRuns, previous_run
-from postroom.extensions.schedules.publishing import describe_error, due_times, with_schedule_header
+from postroom.extensions.schedules.publishing import due_times_ahead, report_problem, with_schedule_header
 
 from .extension import QUEUE
 from .models import Schedule
-
-log = logging.getLogger(__name__)
 
 AHEAD = timedelta(seconds=15)
 """Events are published this early, with a delay, so that they are on time although the handler runs every 10 s."""
@@ -42,24 +39,16 @@ def publish_events(_: Tick) -> None:
 
 def _advance_schedules(now: datetime) -> None:
     schedules = list(Schedule._default_manager.select_for_update().filter(next__lte=now + AHEAD))
-    runs = {schedule.pk: _previous_run(schedule) for schedule in schedules}
-    blocking = PreviousRuns(now).blocking(runs.values())
-    for schedule in schedules:
-        if runs[schedule.pk] in blocking:
+    for schedule, is_blocked in PreviousRuns(now).check(schedules, _previous_run):
+        if is_blocked:
             continue
         try:
             with atomic_for(Schedule):
-                changes = publish_due(schedule, now)
+                changes = _publish_due(schedule, now)
         except DatabaseError, OutboxError:
             raise
-        except Exception as error:
-            # Tried again at the next call, until somebody has mended it. The others must not wait for that.
-            changes = {"problem": describe_error(error)}
-            if schedule.problem != changes["problem"]:
-                log.exception(
-                    "the schedule %r cannot enqueue its jobs. Fix the error below. Postroom keeps trying",
-                    schedule.name,
-                )
+        except Exception as error:  # noqa: BLE001 - it becomes the schedule's problem
+            changes = {"problem": report_problem(schedule.name, error, schedule.problem)}
         Schedule._default_manager.filter(pk=schedule.pk).update(**changes)
 
 
@@ -67,22 +56,14 @@ def _previous_run(schedule: Schedule) -> PreviousRun | None:
     if not schedule.enabled or schedule.latest is None:
         return None
     latest = schedule.latest.astimezone(UTC)
-    try:
-        return previous_run(schedule.target(), schedule.times(), schedule.event_id(latest), latest)
-    except Exception:  # noqa: BLE001 - ``publish_due`` meets the same error, which becomes the schedule's problem
-        return None
+    return previous_run(schedule.target(), schedule.times(), schedule.event_id(latest), latest)
 
 
-def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
-    """Publishes a schedule's events that are due, and with a delay those due within ``AHEAD``, unless the queue
-    takes no delayed events. A disabled schedule only advances. Returns the fields to update in its row."""
+def _publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
+    """Publishes a schedule's events, and returns the fields to update in its row. A disabled one only advances."""
     times = schedule.times()
     route = find_route(schedule.target())
-    until = now + AHEAD if route.queue.order is None and not route.unique else now
-    due, following = due_times(times, schedule.next.astimezone(UTC), now, until)
-    if times.missed != "all" and len(due) > 1 and due[1] - due[0] > AHEAD:
-        following = due[1]  # It must wait for the run that catches up.
-        due = due[:1]
+    due, following = due_times_ahead(times, schedule.next.astimezone(UTC), now, route, AHEAD)
     changes: dict[str, object] = {"next": following, "problem": ""}
     if schedule.version is None:
         changes["version"] = route.version

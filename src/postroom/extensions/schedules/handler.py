@@ -5,7 +5,6 @@ The queue is ordered by the schedules' names. A *sweep* has a key of its own, so
 the jobs that are due, and then advances their schedules. So only a crash enqueues one twice, with the same id.
 """
 
-import logging
 from collections import defaultdict
 from datetime import UTC, datetime
 from functools import partial
@@ -33,10 +32,8 @@ from postroom.extensions.results.schedule_rows import ScheduleState
 
 from .changes import ScheduleEvent, StoredSchedule
 from .previous_runs import PreviousRun, PreviousRuns, previous_run
-from .publishing import describe_error, due_times, with_schedule_header
+from .publishing import due_times, report_problem, with_schedule_header
 from .store import ScheduleStore, Version
-
-log = logging.getLogger("postroom")
 
 BATCH_SIZE: Final = 200
 MAX_SWEEP_AGE: Final = 2.0
@@ -72,12 +69,8 @@ def _enqueue_batch(
     store: ScheduleStore, batch: list[tuple[StoredSchedule, Version]], now: datetime, previous: PreviousRuns
 ) -> None:
     messages: defaultdict[str, list[Message]] = defaultdict(list)
-    runs = {schedule.name: _previous_run(schedule) for schedule, _ in batch}
-    blocking = previous.blocking(runs.values())
-    advanced = [
-        _advance(schedule, now, is_blocked=runs[schedule.name] in blocking, messages=messages)
-        for schedule, _ in batch
-    ]
+    checked = previous.check([schedule for schedule, _ in batch], _previous_run)
+    advanced = [_advance(schedule, now, is_blocked=is_blocked, messages=messages) for schedule, is_blocked in checked]
     for queue, outgoing in messages.items():
         send_messages(queue, outgoing, outbox=False)
     for (before, version), after in zip(batch, advanced, strict=True):
@@ -88,10 +81,7 @@ def _enqueue_batch(
 def _previous_run(schedule: StoredSchedule) -> PreviousRun | None:
     if schedule.latest is None:
         return None
-    try:
-        return previous_run(schedule.job, schedule.times, schedule.event_id(schedule.latest), schedule.latest)
-    except Exception:  # noqa: BLE001 - ``_advance`` meets the same error, and stores it as the schedule's problem
-        return None
+    return previous_run(schedule.job, schedule.times, schedule.event_id(schedule.latest), schedule.latest)
 
 
 def _advance(
@@ -102,21 +92,15 @@ def _advance(
     retry_at = now.timestamp() + RETRY_INTERVAL
     try:
         queue = find_route(schedule.job)
-        due, following = due_times(schedule.times, schedule.next, now, now)
+        due, following = due_times(schedule.times, schedule.next, now)
         if is_blocked:
             return replace(schedule, problem="", retry_at=min(retry_at, following.timestamp()))
-        if schedule.times.missed != "all":
-            due = due[-1:]  # Several would run beside each other.
         payload = ANY.decode(to_json(schedule.payload), "")  # Its secrets are stored with the newest key.
         outgoing = [
             with_schedule_header(schedule.times, message_for(schedule, schedule.event_id(time))) for time in due
         ]
-    except Exception as error:  # A deploy may mend it. The others must not wait for that.
-        if schedule.problem != describe_error(error):
-            log.exception(
-                "the schedule %r cannot enqueue its job. Fix the error below. Postroom keeps trying", schedule.name
-            )
-        return replace(schedule, problem=describe_error(error), retry_at=retry_at)
+    except Exception as error:  # noqa: BLE001 - it becomes the schedule's problem
+        return replace(schedule, problem=report_problem(schedule.name, error, schedule.problem), retry_at=retry_at)
     if outgoing:
         messages[queue.name] += outgoing
     latest = due[-1] if due else schedule.latest

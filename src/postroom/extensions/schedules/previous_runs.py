@@ -2,7 +2,7 @@
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Final
 
@@ -50,12 +50,24 @@ class PreviousRuns:
             if abs(self._now - seen) > MAX_UNKNOWN:
                 _last_seen.pop(run, None)
 
-    def blocking(self, runs: Iterable[PreviousRun | None]) -> set[PreviousRun]:
+    def check[S](
+        self, schedules: Sequence[S], previous_run_of: Callable[[S], PreviousRun | None]
+    ) -> list[tuple[S, bool]]:
+        """Returns each schedule, and whether it must wait for its previous run. A broken schedule does not wait."""
+        runs: list[PreviousRun | None] = []
+        for schedule in schedules:
+            try:
+                runs.append(previous_run_of(schedule))
+            except Exception:  # noqa: BLE001 - publishing meets the same error, which becomes the schedule's problem
+                runs.append(None)
+        blocking = self.blocking(run for run in runs if run is not None)
+        return [(schedule, run in blocking) for schedule, run in zip(schedules, runs, strict=True)]
+
+    def blocking(self, runs: Iterable[PreviousRun]) -> set[PreviousRun]:
         """Returns the runs for which their schedules must wait. It asks about each queue once."""
         by_queue: defaultdict[str, list[PreviousRun]] = defaultdict(list)
         for run in runs:
-            if run is not None:
-                by_queue[run.queue].append(run)
+            by_queue[run.queue].append(run)
         blocking: set[PreviousRun] = set()
         for queue, queue_runs in by_queue.items():
             states = self._states(queue, [run.event_id for run in queue_runs])

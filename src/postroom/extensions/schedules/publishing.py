@@ -1,10 +1,12 @@
-"""Works out when a stored schedule publishes, to which queue, and with which id and header.
+"""Decides when a stored schedule publishes, to which queue, and with which id and header.
 
-Both kinds of stored schedules use this: those of ``Schedules``, and those in Django's database.
+Both kinds of stored schedules use this and ``previous_runs``: those of ``Schedules``, and those in Django's database.
+Their handlers only read the schedules that are due, send their events, and store what has changed.
 """
 
+import logging
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -12,31 +14,43 @@ from postroom.base.schedules.schedule_header import with_schedule
 from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.wire.message import Message, id_for_job
 from postroom.errors import UnknownQueue
-from postroom.extend import find_route
+from postroom.extend import Route, find_route
+
+log = logging.getLogger("postroom")
 
 TIME_RESOLUTION: Final = timedelta(microseconds=1)
 """The smallest difference between two datetimes."""
 
 
-def due_times(
-    times: ScheduleTimes, first: datetime, now: datetime, until: datetime
-) -> tuple[list[datetime], datetime]:
-    """Returns the times for which to publish an event, and the schedule's next time after them.
+def due_times(times: ScheduleTimes, first: datetime, now: datetime) -> tuple[list[datetime], datetime]:
+    """Returns the times for which to publish an event now, and the schedule's next time after them. ``first`` is the
+    earliest time that has not been published yet."""
+    due, following = _passed_times(times, first, now)
+    if times.missed == "all":
+        return due, following
+    return due[-1:], following  # Several would run beside each other.
 
-    Args:
-        times: When the schedule runs.
-        first: The earliest time that has not been published yet.
-        now: The current time. Of the times that have passed, ``times.missed`` decides which are published.
-        until: How far ahead to publish. Every time after ``now`` and up to this one is included.
-    """
+
+def due_times_ahead(
+    times: ScheduleTimes, first: datetime, now: datetime, route: Route[Any], ahead: timedelta
+) -> tuple[list[datetime], datetime]:
+    """Does what ``due_times`` does, for a handler that is not called when a schedule is due. It includes the times
+    within ``ahead``, whose events are to be delayed, unless the route's queue takes no delayed events."""
+    due, following = _passed_times(times, first, now)
+    takes_delays = route.queue.order is None and not route.unique
+    while takes_delays and following <= now + ahead:
+        due.append(following)
+        following = times.after(following)
+    if times.missed != "all" and len(due) > 1 and due[1] - due[0] > ahead:
+        return due[:1], due[1]  # The second must wait for the run that catches up.
+    return due, following
+
+
+def _passed_times(times: ScheduleTimes, first: datetime, now: datetime) -> tuple[list[datetime], datetime]:
+    """Returns those times from ``first`` up to ``now`` that ``times.missed`` keeps, and the next time after them."""
     # ``times.due`` and ``times.after`` exclude the time that they start from, but ``first`` must count.
     since = first - TIME_RESOLUTION
-    due = times.due(since, now)
-    next_time = times.after(max(since, now))
-    while next_time <= until:
-        due.append(next_time)
-        next_time = times.after(next_time)
-    return due, next_time
+    return times.due(since, now), times.after(max(since, now))
 
 
 def with_schedule_header(times: ScheduleTimes, message: Message) -> Message:
@@ -45,9 +59,14 @@ def with_schedule_header(times: ScheduleTimes, message: Message) -> Message:
     return replace(message, headers=with_schedule(message.headers, times, may_pile_up=times.missed == "all"))
 
 
-def describe_error(error: Exception) -> str:
-    """Returns the text that a schedule stores as its ``problem`` when it cannot publish."""
-    return f"{type(error).__name__}: {error}"
+def report_problem(name: str, error: Exception, known_problem: str) -> str:
+    """Returns the text that a schedule stores as its ``problem`` when it cannot publish, and logs the error if it is
+    a new one. The schedule is tried again until somebody has mended it, and the others do not wait for that."""
+    problem = f"{type(error).__name__}: {error}"
+    if problem != known_problem:
+        message = "the schedule %r cannot enqueue its job. Fix the error below. Postroom keeps trying"
+        log.error(message, name, exc_info=error)
+    return problem
 
 
 def queue_and_event(target: str, event_id: str) -> tuple[str, str]:
