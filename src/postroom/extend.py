@@ -71,7 +71,7 @@ To connect an ORM
 To take a ``Duration``
     ``in_seconds`` and ``setting_in_seconds`` parse it, and ``DURATION_FORMS`` is the advice in an error.
 To work in batches
-    A ``ServiceThread`` takes requests from other threads, each of which waits at a ``gate``.
+    A ``BatchThread`` serves the requests of other threads and of asyncio tasks.
 To interrupt async code
     An ``OffloadScope`` ends what a cancelled task has handed to threads, pools and child processes.
 
@@ -87,8 +87,8 @@ name is imported on first use, so a process loads only what it needs.
 # ruff: noqa: F401
 
 lazy from postroom.base.signals import UnconfirmedRetry
+lazy from postroom.base.system.batch_thread import BatchThread
 lazy from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds, setting_in_seconds
-lazy from postroom.base.system.threads import ServiceThread, gate
 lazy from postroom.base.text.advice import DeclaredBy, OptionPlace
 lazy from postroom.base.wire.headers import count_unconfirmed
 lazy from postroom.base.wire.mail import as_addressed

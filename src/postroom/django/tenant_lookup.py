@@ -7,15 +7,15 @@ thread fails or is slow, a job asks on its own connection, which also reports an
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any, Final
 
 from django.db import Error, connections
 
+from postroom.base.system.batch_thread import BatchThread
 from postroom.base.system.suites import in_test_environment
-from postroom.extend import ServiceThread, gate
 
 from .schemas import existing_schemas, in_schema, stand_in, tenant_alias, tenant_model
 
@@ -28,9 +28,8 @@ MAX_IDLE: Final = 1.5
 
 
 class _Lookup:
-    def __init__(self, schema: str, on_end: Callable[[], object]) -> None:
+    def __init__(self, schema: str) -> None:
         self.schema = schema
-        self.on_end = on_end
         self.tenant: Any = None
         self.is_answered = False
 
@@ -40,10 +39,8 @@ def find_tenant(schema: str) -> Any:
     database errors."""
     # Only the caller's own connection sees what its transaction has created.
     if not in_test_environment() and not connections[tenant_alias()].in_atomic_block:
-        ended = gate()
-        lookup = _Lookup(schema, ended.open)
-        _thread.put(lookup)
-        ended.wait(MAX_WAIT)
+        lookup = _Lookup(schema)
+        _thread.submit(lookup).wait(MAX_WAIT)
         if lookup.is_answered:
             return lookup.tenant
     return _query([schema]).get(schema)
@@ -51,11 +48,8 @@ def find_tenant(schema: str) -> Any:
 
 async def find_tenant_async(schema: str) -> Any:
     """Does what ``find_tenant`` does, without blocking the event loop."""
-    loop = asyncio.get_running_loop()
-    ended = loop.create_future()
-    lookup = _Lookup(schema, lambda: loop.call_soon_threadsafe(ended.set_result, None))
-    _thread.put(lookup)
-    await asyncio.wait([ended], timeout=MAX_WAIT)
+    lookup = _Lookup(schema)
+    await asyncio.wait([_thread.submit_on_loop(lookup)], timeout=MAX_WAIT)
     if lookup.is_answered:
         return lookup.tenant
     return (await asyncio.to_thread(_query, [schema])).get(schema)
@@ -74,9 +68,6 @@ def _answer(lookups: list[_Lookup]) -> None:
         _close()
     if database.settings_dict["OPTIONS"].get("pool") or not database.settings_dict["AUTOCOMMIT"]:
         _close()  # The jobs may need all of the pool's connections, and no transaction must stay open.
-    for lookup in lookups:
-        with suppress(RuntimeError):  # The job's loop has closed.
-            lookup.on_end()
 
 
 def _query(schemas: Collection[str]) -> dict[str, Any]:
@@ -91,4 +82,4 @@ def _close() -> None:
         connections.close_all()
 
 
-_thread: Final = ServiceThread("postroom-tenants", _answer, _close, idle=MAX_IDLE)
+_thread: Final = BatchThread("postroom-tenants", _answer, _close, idle=MAX_IDLE)

@@ -2,19 +2,15 @@
 a commit, and identical reads among them run once."""
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from copy import copy
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from msgspec import Struct
 
-from postroom.base.system.threads import ServiceThread, gate, sleep
+from postroom.base.system.batch_thread import BatchThread
+from postroom.base.system.threads import sleep
 from postroom.errors import BrokerError
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
 
 UNLESS_LOCKED = "/* unless locked */"
 """Ends a statement for a ``ResultsTable`` that may change nothing, instead of waiting for a locked row."""
@@ -60,12 +56,10 @@ class Query(Struct, eq=False):
 
 
 class _QueryRequest(Struct, eq=False):
-    """The queries of one caller. ``answered`` is called when they have run, on ``loop`` if there is one."""
+    """The queries of one caller."""
 
     queries: list[Query]
     check: Query | None
-    answered: Callable[[], object]
-    loop: AbstractEventLoop | None = None
 
 
 class ResultsThread:
@@ -83,8 +77,8 @@ class ResultsThread:
         self._run_batch = run_batch
         self._convert_error = convert_error
         self._epoch = ""
-        self._thread: ServiceThread[_QueryRequest] = ServiceThread(
-            "postroom-results", self._serve, disconnect, IDLE_TIMEOUT
+        self._thread = BatchThread(
+            "postroom-results", self._serve, disconnect, idle=IDLE_TIMEOUT, max_size=MAX_BATCH_SIZE
         )
 
     def fenced(self, epoch: str) -> Self:
@@ -133,11 +127,9 @@ class ResultsThread:
     ) -> tuple[list[Any], Any]:
         deadline = time.monotonic() + STATEMENT_TIMEOUT
         while True:
-            completion = gate()
             queries = self._make_queries(statements, changes=changes, read=read)
-            request = _QueryRequest(queries, _make_check_query(check), completion.open)
-            self._thread.put(request)
-            if not completion.wait(2 * STATEMENT_TIMEOUT):
+            request = _QueryRequest(queries, _make_check_query(check))
+            if not self._thread.submit(request).wait(2 * STATEMENT_TIMEOUT):
                 raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
             if not request.queries[-1].locked or time.monotonic() >= deadline:
                 return [self._get_result(query) for query in request.queries], self._get_result(request.check)
@@ -158,11 +150,9 @@ class ResultsThread:
 
         deadline = time.monotonic() + STATEMENT_TIMEOUT
         while True:
-            completion = asyncio.Event()
             query = Query(*statement, changes=changes, epoch=self._epoch)
-            request = _QueryRequest([query], _make_check_query(check), completion.set, asyncio.get_running_loop())
-            self._thread.put(request)
-            await completion.wait()
+            request = _QueryRequest([query], _make_check_query(check))
+            await self._thread.submit_on_loop(request)
             (query,) = request.queries
             if not query.locked or time.monotonic() >= deadline:
                 return self._get_result(query), self._get_result(request.check)
@@ -181,16 +171,14 @@ class ResultsThread:
         """Disconnects. The next statement connects again."""
         self._thread.close(IDLE_TIMEOUT)
 
-    def _serve(self, requests: list[_QueryRequest]) -> None:
-        for start in range(0, len(requests), MAX_BATCH_SIZE):
-            batch = requests[start : start + MAX_BATCH_SIZE]
-            try:
-                self._run_batch(_share_reads(batch))
-            except Exception as error:  # noqa: BLE001 - raised in the caller's thread
-                for request in batch:
-                    for query in request.queries:
-                        query.error = query.error or error
-            _answer(batch)
+    def _serve(self, batch: list[_QueryRequest]) -> None:
+        try:
+            self._run_batch(_share_reads(batch))
+        except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+            for request in batch:
+                for query in request.queries:
+                    query.error = query.error or error
+        _withhold_checks(batch)
 
 
 def run_each_alone(queries: list[Query], run_batch: Callable[[list[Query]], None]) -> None:
@@ -226,25 +214,11 @@ def _share_reads(batch: list[_QueryRequest]) -> list[Query]:
     return [*before_commit.values(), *after_commit.values()]
 
 
-def _answer(batch: list[_QueryRequest]) -> None:
-    """Withholds each check from the requests after the first one that has changed a row, and wakes the callers. An
-    event loop is woken once for all its tasks."""
+def _withhold_checks(batch: list[_QueryRequest]) -> None:
+    """Withholds each check from the requests after the first one that has changed a row."""
     claimed_checks: set[Query] = set()
-    callbacks: defaultdict[AbstractEventLoop | None, list[Callable[[], object]]] = defaultdict(list)
     for request in batch:
         if request.check in claimed_checks:
             request.check = None
         elif request.check is not None and request.queries[0].error is None and request.queries[0].result:
             claimed_checks.add(request.check)
-        callbacks[request.loop].append(request.answered)
-    for loop, loop_callbacks in callbacks.items():
-        if loop is None:
-            _call_all(loop_callbacks)
-        else:
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(_call_all, loop_callbacks)
-
-
-def _call_all(callbacks: list[Callable[[], object]]) -> None:
-    for callback in callbacks:
-        callback()

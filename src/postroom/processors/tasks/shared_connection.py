@@ -10,16 +10,15 @@ import asyncio
 import logging
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from django.db import Error, ProgrammingError, connections
 
 from postroom.django.toolkit import in_test_environment
-from postroom.extend import ServiceThread, StatementScope, gate
+from postroom.extend import BatchThread, StatementScope
 
 log = logging.getLogger(__name__)
 
@@ -35,15 +34,12 @@ Operation = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
 
 
 class _OperationRequest:
-    def __init__(
-        self, alias: str, operation: Operation, result_id: str, argument: Any, on_answer: Callable[[], object]
-    ) -> None:
+    def __init__(self, alias: str, operation: Operation, result_id: str, argument: Any) -> None:
         self.alias = alias
         self.operation = operation
         self.result_id = result_id
         self.argument = argument
         self.answer: Any = None
-        self.on_answer = on_answer
         self._claim = threading.Lock()
 
     def claim(self) -> bool:
@@ -55,7 +51,8 @@ class SharedConnection:
     """A thread with a connection to each database that stores results. It starts on demand."""
 
     def __init__(self) -> None:
-        self._thread = ServiceThread("postroom-task-results", self._serve, _close_connections, idle=MAX_IDLE)
+        key = attrgetter("alias", "operation")
+        self._thread = BatchThread("postroom-task-results", self._serve, _close_connections, idle=MAX_IDLE, key=key)
         self._connected_tasks: set[str] = set()
         self._recheck_at: dict[str, float] = {}
         self._is_stuck = False
@@ -75,12 +72,9 @@ class SharedConnection:
         """Like ``run``, but returns None where that would use the caller's connection."""
         if not self._may_share(database, task_path):
             return None
-        loop = asyncio.get_running_loop()
-        answered = loop.create_future()
-        on_answer = partial(loop.call_soon_threadsafe, answered.set_result, None)
-        request = _OperationRequest(database.alias, operation, result_id, argument, on_answer)
+        request = _OperationRequest(database.alias, operation, result_id, argument)
         try:
-            self._thread.put(request)
+            answered = self._thread.submit_on_loop(request)
             while True:
                 await asyncio.wait([answered], timeout=MAX_WAIT)
                 if answered.done() or self._withdraw(request):
@@ -101,10 +95,9 @@ class SharedConnection:
     def _ask(self, alias: str, operation: Operation, result_id: str, argument: Any) -> Any:
         """Waits for the answer. Once the statement has begun, only the task's time limit ends the wait, because a
         late write could undo a newer one."""
-        answered = gate()
-        request = _OperationRequest(alias, operation, result_id, argument, answered.open)
+        request = _OperationRequest(alias, operation, result_id, argument)
         try:
-            self._thread.put(request)
+            answered = self._thread.submit(request)
             while not answered.wait(MAX_WAIT):
                 if self._withdraw(request):
                     return None
@@ -117,21 +110,14 @@ class SharedConnection:
         if not request.claim():
             return False
         self._is_stuck = True
-        self._thread.put(request)  # The thread skips it, but thereby shows when it works again.
+        self._thread.submit(request)  # The thread skips it, but thereby shows when it works again.
         return True
 
-    def _serve(self, requests: list[_OperationRequest]) -> None:
+    def _serve(self, batch: list[_OperationRequest]) -> None:
         self._is_stuck = False
-        batches = defaultdict(list)
-        for request in requests:
-            batches[request.alias, request.operation].append(request)
-        for (alias, operation), batch in batches.items():
-            claimed = [request for request in batch if request.claim()]
-            if claimed:
-                self._answer(alias, operation, {request.result_id: request for request in claimed})
-            for request in claimed:
-                with suppress(RuntimeError):  # The task's loop has closed.
-                    request.on_answer()
+        claimed = {request.result_id: request for request in batch if request.claim()}
+        if claimed:
+            self._answer(batch[0].alias, batch[0].operation, claimed)
 
     def _answer(self, alias: str, operation: Operation, requests: Mapping[str, _OperationRequest]) -> None:
         arguments = {result_id: request.argument for result_id, request in requests.items()}
