@@ -585,5 +585,5 @@ def _at_exit() -> None:
         pass
 
 
-process_hooks.publishing_at_exit.insert(0, _at_exit)
+process_hooks.publish_at_exit(_at_exit)
 register_at_fork(after_in_child=_held.clear)  # The held events belong to the parent.

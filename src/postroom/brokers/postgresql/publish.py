@@ -75,7 +75,7 @@ class PostgreSQLPublisher(TablePublisher):
         self._bursts: ServiceThread[_Commit] = ServiceThread("postroom-notifier", self._announce_burst, lambda: None)
         self._burst_ends = 0.0
         self._names = server.shown, server.shown
-        process_hooks.disconnecting_at_exit[self] = PostgreSQLPublisher._close_at_exit
+        process_hooks.disconnect_at_exit(self, PostgreSQLPublisher._close_at_exit)
 
     def close(self) -> None:
         self._bursts.close(EXIT_TIMEOUT)

@@ -502,7 +502,7 @@ def _after_fork_in_child() -> None:
     _closed.clear()
 
 
-process_hooks.closing_before_fork.append(_before_fork)
+process_hooks.close_before_fork(_before_fork)
 os.register_at_fork(
     after_in_parent=functools.partial(_forked.put, None),  # all in C, so that nothing can interrupt it
     after_in_child=_after_fork_in_child,

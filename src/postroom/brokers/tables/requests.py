@@ -44,7 +44,7 @@ class TableRequests(DatabaseWatcher[Replies, None]):
         self._database = database
         self._pending = PendingRequests()
         self._trouble = ErrorBackoff(logging.getLogger("postroom"))
-        process_hooks.disconnecting_at_exit[self] = TableRequests.close
+        process_hooks.disconnect_at_exit(self, TableRequests.close)
 
     def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         self._pending.add(queue, message.id, reply)

@@ -57,7 +57,7 @@ class Housekeeping:
         self._stray_calls: StrayCalls | None = None
         # No thread may be using SQLite when a job forks: see ``BackgroundRelay.pause``.
         # A job's time limit may raise inside these hooks. So they share no lock, and the pause ends in one step.
-        process_hooks.stopping_before_fork.append(self._pause_for_fork)
+        process_hooks.stop_before_fork(self._pause_for_fork)
         register_at_fork(after_in_parent=self._forking_threads.clear, after_in_child=self._threads.clear)
 
     def forward(self, relay: str) -> None:

@@ -292,6 +292,6 @@ def _after_fork_in_parent() -> None:
 
 
 # Registered at import, because a process may fork right after its first commit, while the thread is starting.
-process_hooks.stopping_before_fork.append(_before_fork)
+process_hooks.stop_before_fork(_before_fork)
 register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
-process_hooks.publishing_at_exit.append(lambda: of_process.finish(EXIT_TIMEOUT))
+process_hooks.relay_at_exit(lambda: of_process.finish(EXIT_TIMEOUT))
