@@ -18,7 +18,7 @@ def load(name: str) -> None:
     extensions = current().extensions
     if any(isinstance(installed, CeleryExtension) for installed in extensions.installed):
         return
-    app = find(name)
+    app = _import_app(name)
     extension = CeleryExtension(app)
     extensions.install(extension)  # first, because Celery runs Django's checks, which call this function
     try:
@@ -32,8 +32,23 @@ def load(name: str) -> None:
         raise
 
 
-def find(name: str) -> Celery:
-    """Returns the application that ``celery -A NAME`` would use. Raises SettingsError."""
+def publishing_app() -> Celery:
+    """Returns the application that the setting ``celery`` names, or else Celery's current one. It is imported only if
+    this process has none. Kombu does not tell a transport which application publishes."""
+    name = current().configuration.celery()
+    if name is None:
+        return _state.get_current_app()
+    return loaded_app(name) or _import_app_once(name)
+
+
+@cache
+def _import_app_once(name: str) -> Celery:
+    """Remembers the application, because every publish asks for it."""
+    return _import_app(name)
+
+
+def _import_app(name: str) -> Celery:
+    """Imports and returns the application that ``celery -A NAME`` would use. Raises SettingsError."""
     advice = 'give what follows "celery -A", such as "proj.celery:app"'
     try:
         app = find_app(name)
@@ -45,13 +60,3 @@ def find(name: str) -> Celery:
     if not isinstance(app, Celery):
         raise SettingsError(f"the setting celery is {name!r}, which is not a Celery application: {advice}")
     return app
-
-
-_find = cache(find)
-
-
-def publishing_app() -> Celery:
-    """Returns the application that the setting ``celery`` names, or else Celery's current one. It is imported only if
-    this process has none. Kombu does not tell a transport which application publishes."""
-    name = current().configuration.celery()
-    return _state.get_current_app() if name is None else loaded_app(name) or _find(name)

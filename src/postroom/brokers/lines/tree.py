@@ -1,4 +1,15 @@
-"""The stored lines of one queue: which of them are open, where each waits in its parent, and their timers."""
+"""Keeps the lines of one queue in a tree, from which the next event to start can be taken without a search.
+
+A *line* is a FIFO for each priority. The queue's own line is the root, and below it each tenant or key has a line.
+The entries of a line are events, or the names of its child lines. An event's *path* lists its lines below the root.
+
+A line is *open* if it may start an event now. Its limit, its rate or a pause closes it. So does a *hold*, which a
+job's ``Retry`` asks for, and a *deferral*, which is the wait for a retry or a debounce. To *offer* an open line is to
+append it to its parent, where it waits for its turn. A line that opens at a certain time is stored with that *timer*.
+
+Each line is stored as a row. The *head* is the row with the root and the counters of the whole queue. A *round* is
+one atomic change of the rows: it reads some, changes them in place, and stores what ``changes`` returns.
+"""
 
 import heapq
 from collections.abc import Iterable
@@ -22,14 +33,21 @@ SLOW_RETRY_CHECK: Final = 60.0
 DUPLICATES: Final = "d"
 """The line of the events that ``unique_by`` has discarded. It has no parent. A consumer records their ending."""
 HAND_PREFIX: Final = "h"
-"""Begins the key of the row that lists the events which a session holds. The session's number follows."""
+"""Begins the key of a *hand*, the row that lists the events which one worker's session holds. Its number follows."""
 
 _line_decoder: Final = msgpack.Decoder(Line)
 _EMPTY_LINE: Final = msgpack.encode([])
 
 
 class LineTree:
-    """The lines of one queue at the broker's time ``now``. ``Lines`` describes the arguments."""
+    """The lines of one queue at the broker's time ``now``, which each round sets.
+
+    Args:
+        source: Reads the stored rows.
+        limits: Knows the limit, the rates and the pause that are in force for each line.
+        head: The stored head, or None to begin with empty lines.
+        retry_check: The least seconds between two checks whether the retry that a line awaits was cancelled.
+    """
 
     def __init__(self, source: RowSource, limits: LineLimits, head: Head | None, retry_check: float) -> None:
         if head is None:
@@ -44,7 +62,7 @@ class LineTree:
         self._retry_check = retry_check
 
     def load(self, names: Iterable[str]) -> None:
-        """Reads these lines and their controls, so that each does not take a query of its own."""
+        """Reads these lines and the limits that were set for them at run time, in one query for each of the two."""
         names = list(names)
         self.rows.load(names)
         self.limits.load(names)
@@ -53,6 +71,7 @@ class LineTree:
         return Fifos(self.rows, name, self.line(name))
 
     def line(self, name: str) -> Line:
+        """Returns a line, which is empty if it has no row. Changes to it are stored at the end of the round."""
         if name == QUEUE:
             return self.head.root
         return self.rows.get(name, _line_decoder, _EMPTY_LINE)
@@ -66,7 +85,8 @@ class LineTree:
         return not is_full
 
     def offer(self, name: str) -> None:
-        """Appends a line that could start an event to its parent, and so on upwards."""
+        """Appends an open line to its parent, at each priority at which it has entries and does not wait there yet.
+        Then it offers the parent in the same way."""
         if name in (QUEUE, DUPLICATES):
             return
         line = self.line(name)
@@ -80,6 +100,7 @@ class LineTree:
             self.offer(line.parent)
 
     def offer_path(self, path: LinePath) -> None:
+        """Offers each line of the path, from the bottom up."""
         for name in reversed(path):
             self.offer(name)
 
@@ -98,7 +119,8 @@ class LineTree:
         self.change_count(path, 1)
 
     def hold(self, name: str, until: float) -> None:
-        """Closes the line of a key, unless a deploy has put another key above it: no resume could end that hold."""
+        """Closes the line of an outermost key until the given time. If a deploy has put another key above it, it
+        stays open, because users can resume only an outermost key."""
         if name[:1] == self.limits.rules.key_level:
             line = self.line(name)
             line.held_until = max(line.held_until, until)
@@ -130,7 +152,7 @@ class LineTree:
         self.defer(name, Deferral.RETRY, until)
 
     def open_by(self, name: str, number: int, due_at: float) -> None:
-        """Lets a line wait for the event ``number`` until ``due_at``, and no longer unless it is debounced."""
+        """Makes a line open at ``due_at``, when the event ``number`` is due. A debounce that ends later stays."""
         line = self.line(name)
         if line.deferral is Deferral.RETRY or due_at > max(self.now, line.deferred_until):
             self.await_retry(name, number, due_at)
@@ -147,6 +169,7 @@ class LineTree:
                 self.head.behind_retries += line.count
 
     def end_deferral(self, line: Line) -> None:
+        """Ends the line's wait for a retry or a debounce, if any, and takes it out of the head's counters."""
         if line.deferral is not None:
             self.head.deferrals[line.deferral] -= 1
         if line.deferral is Deferral.RETRY:
@@ -193,7 +216,7 @@ class LineTree:
         }
 
     def _save_collection(self, key: str, collection: object) -> RowChange | None:
-        """Saves a row that is not a line, such as a page or a hand. An empty one is deleted."""
+        """Saves a row that is not a line, such as a hand or a page of a long FIFO. An empty one is deleted."""
         if collection:
             return self.rows.save(key, collection)
         if key.startswith(HAND_PREFIX):
@@ -202,7 +225,7 @@ class LineTree:
 
     def _save_line(self, name: str, line: Line) -> RowChange | None:
         """Saves a line, and updates the head's timer. A line that is not in use is deleted."""
-        if self.limits.version:
+        if self.limits.version:  # Otherwise nothing was ever set at run time, so no line is paused.
             self._update_paused_count(name, line)
         timer = self._calculate_timer(name, line)
         if timer is not None:
@@ -213,6 +236,7 @@ class LineTree:
         return self.rows.save(name, None)
 
     def _update_paused_count(self, name: str, line: Line) -> None:
+        """Updates the line's share in the head's count of the events that wait in paused lines."""
         paused_count = 0
         if line.count and self.limits.get(name).is_paused:
             paused_count = line.count
@@ -226,7 +250,8 @@ class LineTree:
         if line.deferral is not Deferral.RETRY:
             return line.closed_until
         retry_count = self.head.deferrals[Deferral.RETRY]
-        if name[:1] == ORDER or line.count > 1:
+        may_block_others = name[:1] == ORDER or line.count > 1  # A name begins with the letter of its kind of key.
+        if may_block_others:
             interval = retry_count / MAX_RETRY_CHECKS
         else:
             interval = max(SLOW_RETRY_CHECK, retry_count)  # All such lines together check at most once a second.

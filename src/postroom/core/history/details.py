@@ -153,6 +153,8 @@ class DetailRule(Struct, frozen=True, omit_defaults=True):
 
 
 NO_DETAILS: Final = DetailRule()
+OTHER_EVENTS: Final = ""
+"""Among a queue's rules by job, the key of the rule for each event that has none of its own."""
 
 
 def call_headers(headers: Headers) -> Headers:

@@ -24,7 +24,7 @@ from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
 
 from .attempt import LogLine, RecordedAttempt, storable, storable_tenant
-from .details import MAX_ID_CALL_BYTES, NO_DETAILS, DetailRule, call_headers
+from .details import MAX_ID_CALL_BYTES, NO_DETAILS, OTHER_EVENTS, DetailRule, call_headers
 from .log_tail import latest_lines
 from .store import HistoryStore
 from .writer import AttemptBuffer, HistoryWriter, OwnGapState
@@ -52,7 +52,7 @@ class RecordOptions(Struct, frozen=True):
     role: QueueRole | None = None
 
     def rule_for(self, job: str) -> DetailRule:
-        return self.rules.get(job) or self.rules.get("", NO_DETAILS)
+        return self.rules.get(job) or self.rules.get(OTHER_EVENTS, NO_DETAILS)
 
 
 _DEFAULT_OPTIONS: Final = RecordOptions()

@@ -173,6 +173,7 @@ def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str, 
     import socket  # a process that only publishes does not need these
 
     from postroom.core.history.attempt import RecordedAttempt, storable, storable_tenant
+    from postroom.core.history.details import OTHER_EVENTS
     from postroom.core.history.recorder import set_details
     from postroom.core.history.store import store_of
 
@@ -193,6 +194,6 @@ def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str, 
         if not is_erasure:
             attempt.tenant = storable_tenant(event.headers)
         if rules and event.body:
-            set_details(attempt, rules.get(attempt.name, rules[""]), event.body, event.headers)
+            set_details(attempt, rules.get(attempt.name, rules[OTHER_EVENTS]), event.body, event.headers)
         attempts.append(attempt)
     store_of(broker).add(attempts)
