@@ -14,20 +14,26 @@ from postroom.cli.queues import _format_row
 from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import OutboxState
-from postroom.operate.health.listing import list_queues
+from postroom.operate.health.listing import ListedQueue, list_queues
 from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.health.queue_groups import QueueGroup
 from postroom.operate.health.queue_state import ALL_CONSUMERS
 from postroom.operate.health.queue_summary import summarize_queue
 from tests.operate.health.patchy_broker import PatchyBroker
+
+
+def remark_of(state: ListedQueue) -> str:
+    """Returns the last column of the queue's line."""
+    return _format_row(QueueGroup([state]), {state.queue: summarize_queue(state)}, lambda _: CheckThresholds())[-1]
 
 
 def test_one_silent_queue_does_not_hide_the_others() -> None:
     by_queue = {state.queue: state for state in list_queues(PatchyBroker("memory://patchy"), [], []).queues}
     missing, silent, there = by_queue["missing"], by_queue["silent"], by_queue["there"]
     assert there.figures is not None
-    assert _format_row(missing, summarize_queue(missing), CheckThresholds())[-1] == "not created yet"
+    assert remark_of(missing) == "not created yet"
     assert missing.error is None
-    assert _format_row(silent, summarize_queue(silent), CheckThresholds())[-1] == "no answer within 10 seconds"
+    assert remark_of(silent) == "no answer within 10 seconds"
 
 
 def test_a_wrong_name_is_an_error() -> None:
@@ -50,7 +56,7 @@ def test_events_for_a_stream_wait_in_the_outbox() -> None:
         (stream,) = [state for state in listing.queues if state.queue == "live.stream"]
         assert stream.outbox is not None
         assert stream.outbox.depth == 2
-        assert _format_row(stream, summarize_queue(stream), CheckThresholds())[-1] == "a stream"
+        assert remark_of(stream) == "a stream"
         assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).find_in_queues(listing)]
 
 
