@@ -47,6 +47,8 @@ def pages(stage):
     texts, addresses, kinds = {}, ["/", "/search/", "/search/?state=finished"], set()
     for address in addresses:
         with opener.open(urljoin(dashboard.url, address), timeout=TIMEOUT) as answer:
+            if answer.headers.get_content_type() != "text/html":  # An export has the job's own words.
+                continue
             page = answer.read().decode()
         labels = " ".join(re.findall('(?:aria-label|data-name|title)="([^"]*)"', page))
         texts[address] = " ".join(re.sub("<[^>]*>", " ", re.sub(NOT_OUR_WORDS, "", page) + labels).split())
