@@ -8,16 +8,8 @@ lazy from asyncio import AbstractEventLoop, Future, get_running_loop
 
 from .threads import Gate, ServiceThread, gate
 
-
-class _Call[R]:
-    """A request, and where its caller waits: a thread at ``gate``, or a task for ``future``."""
-
-    __slots__ = ("future", "gate", "request")
-
-    def __init__(self, request: R, *, gate: Gate | None = None, future: Future[None] | None = None) -> None:
-        self.request = request
-        self.gate = gate
-        self.future = future
+type _Call[R] = tuple[R, Gate | Future[None]]
+"""A request, and what its caller waits for: a thread for a gate, or a task for a future."""
 
 
 class BatchThread[R]:
@@ -51,13 +43,13 @@ class BatchThread[R]:
     def submit(self, request: R) -> Gate:
         """Queues a request, and returns a gate that opens when its batch has run."""
         answered = gate()
-        self._thread.put(_Call(request, gate=answered))
+        self._thread.put((request, answered))
         return answered
 
     def submit_on_loop(self, request: R) -> Future[None]:
         """Queues a request, and returns a future of the running event loop that is done when its batch has run."""
         answered: Future[None] = get_running_loop().create_future()
-        self._thread.put(_Call(request, future=answered))
+        self._thread.put((request, answered))
         return answered
 
     def close(self, seconds: float) -> None:
@@ -66,23 +58,23 @@ class BatchThread[R]:
 
     def _serve(self, calls: list[_Call[R]]) -> None:
         calls_by_key: defaultdict[Hashable, list[_Call[R]]] = defaultdict(list)
-        for call in calls:
-            calls_by_key[self._key(call.request)].append(call)
+        for request, answered in calls:
+            calls_by_key[self._key(request)].append((request, answered))
         for alike_calls in calls_by_key.values():
             for start in range(0, len(alike_calls), self._max_size):
                 batch = alike_calls[start : start + self._max_size]
-                self._run_batch([call.request for call in batch])
+                self._run_batch([request for request, _ in batch])
                 _wake_callers(batch)
 
 
 def _wake_callers[R](batch: list[_Call[R]]) -> None:
     """Wakes each thread, and each event loop once for all its tasks."""
     futures_by_loop: defaultdict[AbstractEventLoop, list[Future[None]]] = defaultdict(list)
-    for call in batch:
-        if call.gate is not None:
-            call.gate.open()
-        if call.future is not None:
-            futures_by_loop[call.future.get_loop()].append(call.future)
+    for _, answered in batch:
+        if isinstance(answered, Gate):
+            answered.open()
+        else:
+            futures_by_loop[answered.get_loop()].append(answered)
     for loop, futures in futures_by_loop.items():
         with suppress(RuntimeError):  # The loop has closed.
             loop.call_soon_threadsafe(_complete, futures)
