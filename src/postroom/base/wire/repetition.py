@@ -29,7 +29,8 @@ TOO_REPETITIVE: Final = (
 
 _NUMBERS: Final[frozenset[type]] = frozenset({int, float, bool, NoneType})
 _PLAIN_CONTAINERS: Final[frozenset[type]] = frozenset({dict, list, tuple})
-_PLAIN: Final[frozenset[type]] = _NUMBERS | _PLAIN_CONTAINERS | {str, date, datetime}
+_ALWAYS_SMALL: Final[frozenset[type]] = _NUMBERS | {date, datetime}
+_PLAIN: Final[frozenset[type]] = _ALWAYS_SMALL | _PLAIN_CONTAINERS | {str}
 _QUICK_SIZE: Final = 2**22
 _LEVEL_SIZE: Final = 2**12
 """The quick walk gives up at this total size, to which each level of nesting adds so much beside its parts."""
@@ -55,11 +56,11 @@ def is_surely_small(value: Any) -> bool:
         classes = set(map(type, parts))
         if other_classes := classes - _PLAIN:
             for cls in filter(_reader_of, other_classes):
-                fields_of_class = _fields_of_all(_select(parts, classes, {cls}), room)
-                if fields_of_class is None:
+                instances = _select(parts, classes, {cls})
+                room -= len(instances) * len(attributes_of(instances[0]))
+                if room < 0 or (fields_of_class := _fields_of_all(instances)) is None:
                     return False
                 fields += fields_of_class
-                room -= len(fields_of_class)
             parts = _select(parts, classes, _PLAIN)
         room -= sum(map(length_hint, parts)) + _LEVEL_SIZE
         if room < 0:
@@ -77,20 +78,20 @@ def _select(parts: list[Any], classes: Set[type], wanted: Set[type]) -> list[Any
     return list(compress(parts, map(wanted.__contains__, map(type, parts))))
 
 
-def _fields_of_all(instances: list[Any], room: int) -> list[Any] | None:
-    """Returns the fields of records of one class. Returns None if they are no records, if a field has no value, or
-    if there are more fields than ``room``."""
+def _fields_of_all(instances: list[Any]) -> list[Any] | None:
+    """Returns the fields of records of one class, except those that are small in all of them. Returns None if they
+    are no records, or if a field has no value."""
     cls: Any = type(instances[0])
     read_parts = _reader_of(cls)
     if read_parts is _fields_of_model:
         return [*map(vars, instances), *map(attrgetter("model_extra"), instances)]
-    names = attributes_of(instances[0])
-    if read_parts is not _fields_of_record or len(names) * len(instances) > room:
+    if read_parts is not _fields_of_record:
         return None
     fields: list[Any] = []
     try:
-        for name in names:
-            fields += map(attrgetter(name), instances)
+        for read_field in map(attrgetter, attributes_of(instances[0])):
+            if not _ALWAYS_SMALL.issuperset(map(type, map(read_field, instances))):
+                fields += map(read_field, instances)
     except AttributeError:
         return None
     return fields
