@@ -6,6 +6,7 @@ import sys
 from types import ModuleType
 
 from postroom.cli import main as cli
+lazy from postroom.mount import standalone
 
 
 def main() -> int:
@@ -13,8 +14,6 @@ def main() -> int:
 
 
 def _load_dashboard() -> ModuleType:
-    from postroom.mount import standalone
-
     return standalone
 
 

@@ -8,6 +8,15 @@ from functools import cache
 from types import ModuleType
 from typing import Any
 
+lazy from alembic import op
+lazy from alembic.autogenerate.api import AutogenContext
+lazy from alembic.util import DispatchPriority
+
+lazy from postroom.base.databases.dialect import vendor_of
+lazy from postroom.base.url import namespace_of, validate_namespace
+lazy from postroom.extend import settings
+lazy from postroom.operate.deploy.sql import is_own_table, schema_statements
+
 __all__ = ["ignore_tables", "upgrade"]
 
 
@@ -25,13 +34,6 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
         PostroomError: The database is not supported.
         SettingsError: The namespace or another setting is invalid.
     """
-    from alembic import op
-
-    from postroom.base.databases.dialect import vendor_of
-    from postroom.base.url import namespace_of, validate_namespace
-    from postroom.extend import settings
-    from postroom.operate.deploy.sql import schema_statements
-
     if namespace is None:
         url = settings().broker
         namespace = namespace_of(url) if url.startswith("postgres") else settings().namespace or ""
@@ -45,8 +47,6 @@ def ignore_tables() -> None:
     """Hides Postroom's tables from autogenerate, which would drop them. The filters of ``env.py`` still apply.
 
     Alembic 1.18 and later call this by themselves. With an older one, call it in ``env.py``."""
-    from alembic.autogenerate.api import AutogenContext
-
     # Alembic has one filter for names, which belongs to env.py. So this wraps the method that calls it.
     run_name_filters = AutogenContext.run_name_filters
 
@@ -59,8 +59,6 @@ def ignore_tables() -> None:
 
 
 def _is_hidden(context: Any, schema: str | None, name: str) -> bool:
-    from postroom.operate.deploy.sql import is_own_table
-
     default = context.dialect.default_schema_name
     schema = schema or default
     if not is_own_table(context.dialect.name, schema or "", name):
@@ -79,8 +77,6 @@ class _Plugin(ModuleType):
         yield self
 
     def setup(self, plugin: Any) -> None:
-        from alembic.util import DispatchPriority
-
         plugin.add_autogenerate_comparator(
             lambda *_: ignore_tables(), "autogenerate", priority=DispatchPriority.FIRST
         )

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from typing import Final
+lazy from difflib import get_close_matches
 
 NAME_THE_FACTORY = "If the application has a factory, name it, as in --app shop:create_app"
 """The advice in errors about something that an app factory may not have set up yet."""
@@ -151,8 +152,6 @@ def did_you_mean(word: str, known: Sequence[str], otherwise: str | None = None, 
     Pass ``only_typos`` for the names of options, where a similar name often means something else. Then only a word
     that differs by a slip of the hand is suggested, and the list is never cut.
     """
-    from difflib import get_close_matches  # for mistakes only
-
     if only_typos:
         close = sorted(name for name in known if _is_typo(word, name))
     else:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from enum import StrEnum
 from importlib.util import find_spec
 from typing import Any, Final
+lazy import shlex
 
 from msgspec import Struct
 
@@ -306,8 +307,6 @@ def _parse_keep_details(value: object, source: str) -> DetailLevel:
 
 
 def _parse_programs(value: object, source: str) -> dict[str, list[str]]:
-    import shlex
-
     if not isinstance(value, Mapping):
         raise SettingsError(f'programs from {source} must be a dict such as {{"web": "python manage.py runserver"}}')
     programs: dict[str, list[str]] = {}

@@ -4,6 +4,8 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
+lazy import ipaddress
+lazy from urllib.parse import parse_qsl, unquote
 
 from msgspec import Struct
 
@@ -71,8 +73,6 @@ def split(url: str) -> UrlParts:
 
 
 def _percent_decode(text: str) -> str:
-    from urllib.parse import unquote  # SQLite does not need it
-
     try:
         return unquote(text, errors="strict")
     except UnicodeDecodeError:  # as in 100%beef, whose percent sign is not an escape
@@ -205,8 +205,6 @@ def _add_namespace_to_file(url: str, namespace: str) -> str:
 
 def namespace_of(url: str) -> str:
     """Returns the namespace in the URL of a server, or an empty string. Raises SettingsError."""
-    from urllib.parse import parse_qsl
-
     options = dict(parse_qsl(split(url).query))
     return validate_namespace(options.get("namespace", ""), "the broker URL")
 
@@ -225,8 +223,6 @@ def validate_namespace(namespace: object, source: str) -> str:
 
 def is_loopback(host: str) -> bool:
     """Returns whether the host is ``localhost`` or a loopback address."""
-    import ipaddress  # for diagnoses only
-
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -4,9 +4,16 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
+lazy from difflib import get_close_matches
 
 from postroom.base.system.windows import IS_WINDOWS, refuse_windows
 from postroom.errors import SettingsError, did_you_mean
+
+lazy from .memory import MemoryBroker
+lazy from .rabbitmq.address import parse
+lazy from .rabbitmq.broker import RabbitMQBroker
+lazy from .sqlite.address import path_of
+lazy from .sqlite.broker import SQLiteBroker
 
 if TYPE_CHECKING:
     from .base import Broker
@@ -44,19 +51,13 @@ def connect(
     A PostgreSQL database of another ``environment`` is a copy."""
     kind = _kind_of(url, has_database=has_database)
     if kind == "sqlite":
-        from .sqlite.broker import SQLiteBroker
-
         return SQLiteBroker(url)
     if kind == "rabbitmq":
-        from .rabbitmq.broker import RabbitMQBroker
-
         return RabbitMQBroker(url, secrets, management, program)
     if kind == "postgresql":
         with _needing_psycopg():
             from .postgresql.broker import PostgreSQLBroker
         return PostgreSQLBroker(url, secrets, current_url, publish_timeout, environment)
-    from .memory import MemoryBroker
-
     return MemoryBroker(url)
 
 
@@ -64,12 +65,8 @@ def check_broker_url(url: str, *, has_database: bool = False) -> None:
     """Raises what ``connect`` raises for ``url``, but imports only the broker's parser of URLs."""
     kind = _kind_of(url, has_database=has_database)
     if kind == "sqlite":
-        from .sqlite.address import path_of
-
         path_of(url)
     elif kind == "rabbitmq":
-        from .rabbitmq.address import parse
-
         parse(url)
     elif kind == "postgresql":
         with _needing_psycopg():
@@ -112,8 +109,6 @@ def _needing_psycopg() -> Iterator[None]:
 
 
 def _explain_invalid_url(given: str, has_database: bool) -> str:
-    from difflib import get_close_matches  # for mistakes only
-
     urls = "sqlite:///postroom.db, postgresql://user@host/database or amqp://user@host/vhost"
     if re.search(r"(?i)\b(?:host|server|dbname|data source)\s*=|\bpsql\s", given):
         return (

@@ -5,6 +5,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NoReturn
+lazy import asyncio
 
 import msgspec
 from msgspec import Struct
@@ -87,8 +88,6 @@ class TypedStream[T]:
     ) -> NoReturn:
         """Passes the records of the last ``age`` seconds to ``take``, calls ``on_caught_up``, and then passes each
         new record. Raises BrokerError also if the stream was replaced."""
-        import asyncio
-
         # Under gevent, Python would fail at its exit when it joins a thread of asyncio.to_thread.
         newest = await asyncio.wrap_future(in_background(lambda: self.broker.newest(self.name)))
         reader = await asyncio.wrap_future(in_background(lambda: self.broker.reader(self.name, None, float(age))))

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from celery import Celery
 from celery.utils.time import rate
@@ -21,10 +20,9 @@ from .doctor import Doctor
 from .message import TaskMessage
 from .queues import assign_tasks, names
 from .revocations import TaskRevocations
-
-if TYPE_CHECKING:
-    from .lifecycle import Lifecycle
-    from .worker import TaskRunner
+lazy from .lifecycle import Lifecycle
+lazy from .move import move
+lazy from .worker import TaskRunner
 
 
 class CeleryExtension(Extension):
@@ -53,7 +51,6 @@ class CeleryExtension(Extension):
             self.attach()
             return
         from . import worker  # noqa: F401 - the forked executors share it
-        from .lifecycle import Lifecycle
 
         lifecycle = self._lifecycle = Lifecycle(self.app, flags)
         selected = lifecycle.start([queue.removeprefix(CELERY_PREFIX) for queue in task_queues])
@@ -141,21 +138,15 @@ class CeleryExtension(Extension):
                 yield routed, name[:MAX_NAME_LENGTH]
 
     def move_in(self, url: str, queues: list[str], progress: Callable[[int], None]) -> Iterator[tuple[str, int]]:
-        from .move import move  # only the command needs it
-
         return move(self.app, url, queues, progress)
 
     @cached_property
     def _runner(self) -> TaskRunner:
-        from .worker import TaskRunner
-
         return TaskRunner(self.app, self._sender)
 
     @cached_property
     def _sender(self) -> Lifecycle:
         """Stands for Celery's consumer in signals, also in a process that has started no worker, such as a test."""
-        from .lifecycle import Lifecycle
-
         return self._lifecycle or Lifecycle(self.app, PoolFlags())
 
     @cached_property

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from celery import Celery
 from kombu.utils import json
+lazy from redis import Redis
 
 from postroom.base.formatting import pluralize
 
@@ -87,6 +88,4 @@ def _scan(client: Any, prefix: str, kind: str) -> list[bytes]:
 
 def _plain_client(channel: Any) -> Any:
     """Returns a client that takes whole keys. The channel's adds ``global_keyprefix`` to only some commands."""
-    from redis import Redis  # only a project whose broker was Redis has it
-
     return Redis(connection_pool=channel.client.connection_pool)

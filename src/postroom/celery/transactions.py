@@ -7,6 +7,9 @@ from weakref import WeakKeyDictionary
 from postroom.base.system.libraries import imported
 from postroom.base.wire.message import Message
 from postroom.extend import UncommittedPublish, current, send_messages, uncommitted
+lazy from postroom.django.outbox import transactions
+
+lazy from .django_reports import send_report
 
 _bodies: Final[WeakKeyDictionary[UncommittedPublish, bytes]] = WeakKeyDictionary()
 """The tasks that wait for a commit. An entry ends with its transaction."""
@@ -24,8 +27,6 @@ def send_task(queue: str, event: Message, delay: float, joins: bool, reported: B
     elif reported is None:
         _send_in_django(queue, event, delay)
     else:
-        from .django_reports import send_report
-
         send_report(partial(_send_in_django, queue, event, delay), send_at_once, reported)
     if (waiting := uncommitted(event.id)) is not None:
         _bodies[waiting] = event.body
@@ -42,8 +43,6 @@ def uncommitted_task(task_id: str) -> tuple[str, bytes] | None:
 def _send_in_django(queue: str, event: Message, delay: float) -> None:
     """Publishes the event in Django's open transactions if one of their databases has an outbox, or else at once. A
     transaction without an outbox, as on a replica, is ignored, because Celery's callers expect no error there."""
-    from postroom.django.outbox import transactions
-
     open_, with_outbox = transactions()
     using = with_outbox[0].alias if with_outbox and with_outbox[0] is not open_[0] else None
     send_messages(queue, [event], delay, outbox=bool(with_outbox or not open_), using=using)

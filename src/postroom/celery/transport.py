@@ -23,6 +23,7 @@ from postroom.extend import Figures, MissingQueue, broker
 from .application import publishing_app
 from .django_setup import apply_settings
 from .publishing import publish_task
+lazy from .control import answer
 
 PIDBOX: Final = ".pidbox"
 """Ends the names of the exchanges and queues for control commands and their replies."""
@@ -94,8 +95,6 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
             super().queue_bind(*args, **options)
 
     def _control(self, message: dict[str, Any]) -> None:
-        from .control import answer  # a process that only publishes does not need it
-
         content_type = message["content-type"]
         command = serialization.loads(message["body"], content_type, message["content-encoding"], [content_type])
         replies = answer(publishing_app(), command)

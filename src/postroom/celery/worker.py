@@ -18,6 +18,7 @@ from celery.utils.nodenames import default_nodename
 from celery.utils.time import maybe_make_aware
 from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
+lazy from celery.worker.request import Request
 
 from postroom.base import exception_text
 from postroom.base.exception_groups import sole_cause
@@ -79,8 +80,6 @@ class TaskRunner:
             endings.revoke(task, request, "expired")
             raise TooLate("it has expired")
         if signals.task_received.receivers:
-            from celery.worker.request import Request  # it imports Celery's whole worker
-
             envelope = envelope_of(message, self._accept)
             envelope.delivery_info = request["delivery_info"]
             received = Request(envelope, app=task.app, task=task, hostname=request["hostname"], headers=request)

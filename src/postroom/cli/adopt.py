@@ -9,6 +9,9 @@ from typing import Any
 
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
+lazy from postroom.core.queues import registry
+lazy from postroom.core.queues.ownership import adopt_queues, find_foreign_queues
+lazy from postroom.core.queues.project import packages
 lazy from postroom.operate.held_back import count_held_back, release_held_back
 
 from .app_and_broker import application_for, broker_for
@@ -52,10 +55,6 @@ def _release_work(broker: Broker, args: Any) -> None:
 
 
 def _adopt_queues(broker: Broker, args: Any) -> None:
-    from postroom.core.queues import registry
-    from postroom.core.queues.ownership import adopt_queues, find_foreign_queues
-    from postroom.core.queues.project import packages
-
     queues = find_foreign_queues(broker, registry.assignments(), packages())
     if not queues:
         show("no queue of this application belongs to another project")

@@ -5,6 +5,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+lazy import logging
 
 from postroom.base.settings import DJANGO, Settings
 from postroom.base.system.child_processes import extend_python_path
@@ -14,6 +15,11 @@ from postroom.base.text.shell import shell_command
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
+lazy from postroom.base.text.log_lines import EscapingFormatter
+lazy from postroom.core.consumer.ask_broker_url import ask_broker_url
+lazy from postroom.core.executor.protocol import Start
+lazy from postroom.operate.import_application import load_application
+lazy from postroom.operate.queue_names import require_queue
 
 from .errors import UsageError
 
@@ -51,16 +57,12 @@ def broker_for(args: Any, queue: str | None = None) -> Broker:
     _configure_log()
     current = settings_for(args)
     if current.app is not None:
-        from postroom.operate.import_application import load_application
-
         load_application(current.app)
         current = runtime.settings()
     current_broker = runtime.broker()
     if current_broker.file is not None:
         _check_file(current_broker.file, current)
     if queue is not None:
-        from postroom.operate.queue_names import require_queue
-
         require_queue(current_broker, queue)
     return current_broker
 
@@ -68,10 +70,6 @@ def broker_for(args: Any, queue: str | None = None) -> Broker:
 def _configure_log() -> None:
     """Silences the log, because a command prints its fatal error itself. Only the warnings of
     ``postroom.management``, which are not fatal, are shown."""
-    import logging  # --help does without
-
-    from postroom.base.text.log_lines import EscapingFormatter
-
     logging.getLogger("postroom").addHandler(logging.NullHandler())
     handler = logging.StreamHandler()
     handler.setFormatter(EscapingFormatter(logging.Formatter("postroom: %(message)s")))
@@ -92,9 +90,6 @@ def _refuse_django_project(verb: str, current: Settings) -> None:
         "or name the broker with --broker URL"
     )
     if current.app is not None:
-        from postroom.core.consumer.ask_broker_url import ask_broker_url  # Few commands get here.
-        from postroom.core.executor.protocol import Start
-
         start = Start(current.app, {"app": current.app}, path=sys.path, foreground=False)
         try:
             if ask_broker_url(start, quiet=True) != current.broker:

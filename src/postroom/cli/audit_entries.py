@@ -1,12 +1,11 @@
 """Records what a command has changed in the audit log."""
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import getpass
 
 from postroom.brokers.base import Broker
-
-if TYPE_CHECKING:
-    from postroom.operate.events.audit import Actor
+lazy from postroom.operate.events.audit import Actor, record_change
 
 
 def add_reason(parser: Any) -> None:
@@ -15,21 +14,15 @@ def add_reason(parser: Any) -> None:
 
 def record(broker: Broker, args: Any, action: str, queue: str, what: str, *, key: str = "") -> None:
     """Records a change with the command's user and ``--reason``. The other arguments are those of ``AuditEntry``."""
-    from postroom.operate.events.audit import record_change  # --help does without
-
     record_change(broker, command_actor(), action, queue, what, args.reason, key=key)
 
 
 def command_actor() -> Actor:
-    from postroom.operate.events.audit import Actor  # --help does without
-
     return Actor(_user(), "command")
 
 
 def _user() -> str:
     """Returns the user of this command. Under sudo, that is the user who has called it."""
-    import getpass  # --help does without
-
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
     except KeyError, OSError:  # the user of a container may have no name

@@ -52,6 +52,7 @@ from postroom.operate.health.service_checks import (
     check_outbox,
 )
 from postroom.operate.import_application import load_application
+lazy from postroom.brokers.sqlite.faults import usable
 
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError
@@ -223,8 +224,6 @@ def _check_live_servers(args: Any) -> CheckResult:
 
 def _explain_forbidden_file() -> str:
     """Returns advice if this user has no permission to use the SQLite file, and otherwise an empty string."""
-    from postroom.brokers.sqlite.faults import usable
-
     file = new_broker(settings().broker).file
     if file is None or usable(str(file)):
         return ""

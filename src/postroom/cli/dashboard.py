@@ -19,6 +19,7 @@ from postroom.errors import PostroomError
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError
 from .input import address, url
+lazy from .log import log_to_stderr
 
 
 def add_arguments(parser: Any) -> None:
@@ -41,8 +42,6 @@ def run(args: Any) -> None:
     standalone = args.load_dashboard()  # ``postroom.__main__`` provides it
     app, token = standalone.application()
     broker_for(args)
-    from .log import log_to_stderr
-
     log_to_stderr()
     host, port = args.listen
     try:

@@ -11,6 +11,9 @@ from typing import Any
 from postroom.base.settings import DJANGO
 from postroom.base.text.shell import shell_command
 from postroom.base.url import masked
+lazy from postroom.operate.deploy.files import deployment_files
+lazy from postroom.operate.deploy.plan import build_plan, select_workers
+lazy from postroom.operate.import_application import load_application
 
 from .app_and_broker import application_for
 from .errors import UsageError
@@ -77,10 +80,6 @@ def run(args: Any) -> None:
         raise UsageError(f"--group and --exclude are for {', '.join(SUPERVISORS)}, not for {args.output}")
     ceiling = ceiling_flags(args)
     app = application_for(args)
-    from postroom.operate.deploy.files import deployment_files
-    from postroom.operate.deploy.plan import build_plan, select_workers
-    from postroom.operate.import_application import load_application
-
     module = load_application(app)
     plan = build_plan(
         app,

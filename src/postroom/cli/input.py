@@ -4,6 +4,8 @@ import argparse
 import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
+lazy import shutil
+lazy import textwrap
 
 from postroom.base.settings import DEFAULT_GRACE, size_in_bytes
 from postroom.base.system.durations import DURATION_FORMS, setting_in_seconds
@@ -17,9 +19,6 @@ class Parser(argparse.ArgumentParser):
     """Masks the passwords of URLs in its error messages, and keeps the paragraphs of its description apart."""
 
     def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
-        import shutil
-        import textwrap
-
         width = max(shutil.get_terminal_size().columns - 2, 20)
         paragraphs = (self.description or "").replace("``", "").split("\n\n")
         self.description = "\n\n".join(textwrap.fill(text, width, break_on_hyphens=False) for text in paragraphs)

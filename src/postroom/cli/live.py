@@ -16,9 +16,11 @@ from postroom.base.system.child_processes import stop_signals
 from postroom.base.system.container import allow_open_files
 from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import PostroomError, SettingsError
+lazy from postroom.operate.import_application import load_application
 
 from .app_and_broker import application_for
 from .input import address, url
+lazy from .log import log_to_stderr
 
 log = logging.getLogger("postroom.live")
 
@@ -37,10 +39,6 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     app = application_for(args)
-    from postroom.operate.import_application import load_application
-
-    from .log import log_to_stderr
-
     log_to_stderr(as_json=args.json)
     try:
         from postroom.live.server import LiveServer

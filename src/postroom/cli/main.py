@@ -19,9 +19,12 @@ from postroom.base.text.guesses import command_hint, wrong_flag_message
 from postroom.base.text.printable import json_escaped, safe_record, show
 from postroom.base.url import is_utf8, masked
 from postroom.errors import PostroomError, did_you_mean
+lazy from postroom import __version__
 
 from .errors import UsageError
 from .verbs import GROUPS, VERBS, typed
+lazy from .explain import STATES, paragraph
+lazy from .input import Parser
 
 
 def main(argv: list[str] | None = None, **provided: object) -> int:
@@ -56,8 +59,6 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
         show(command_list())
         return 0 if words else 2
     if words[0] in ("-V", "--version", "version"):
-        from postroom import __version__
-
         show(f"postroom {__version__}")
         return 0
     name = words[0].replace("-", "_")
@@ -72,8 +73,6 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
             message = f"the argument {masked(word)!a} is not valid UTF-8: correct it, or your terminal's locale"
             return _report_error(message, _usage_status(name))
     verb = verb_module(name)
-    from .input import Parser
-
     parser = Parser(f"postroom {name}", description=verb.__doc__, allow_abbrev=False)
     add_common_arguments(parser)
     verb.add_arguments(parser)
@@ -168,8 +167,6 @@ Runs background jobs and durable workflows.
 
 def _explain(topic: str) -> int:
     """Prints the help for a subcommand, or the explanation of a check's state, such as ``stuck``."""
-    from .explain import STATES, paragraph
-
     topic = topic.strip("[]")  # as it stands in an alert
     if topic.replace("-", "_") in VERBS:
         return main([topic, "--help"])

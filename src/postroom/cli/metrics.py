@@ -10,6 +10,12 @@ from postroom.base.formatting import first_line
 from postroom.base.system.child_processes import stop_signals
 from postroom.base.text.printable import show
 from postroom.errors import PostroomError
+lazy from postroom.base.system.endpoint import serve
+lazy from postroom.operate.health.backlog import backlog_as_json
+lazy from postroom.operate.health.exporter import Exporter
+lazy from postroom.operate.health.metrics import MetricsReader
+lazy from postroom.operate.health.problems import ProblemFinder
+lazy from postroom.operate.health.prometheus import PROMETHEUS_CONTENT_TYPE, prometheus_text
 
 from .app_and_broker import broker_for
 from .input import address, url
@@ -37,12 +43,6 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     broker = broker_for(args)
-    from postroom.operate.health.backlog import backlog_as_json
-    from postroom.operate.health.exporter import Exporter
-    from postroom.operate.health.metrics import MetricsReader
-    from postroom.operate.health.problems import ProblemFinder
-    from postroom.operate.health.prometheus import PROMETHEUS_CONTENT_TYPE, prometheus_text
-
     finder = ProblemFinder(broker)
     history = MetricsReader(broker, only_today=True)
     try:
@@ -62,8 +62,6 @@ def run(args: Any) -> None:
 async def _serve(
     listen: tuple[str, int], scrape: Callable[[], Awaitable[str]], read_backlog: Callable[[], str], content_type: str
 ) -> None:
-    from postroom.base.system.endpoint import serve
-
     stopped = asyncio.Event()
     one_at_a_time = asyncio.Lock()
 

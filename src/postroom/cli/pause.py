@@ -12,12 +12,14 @@ from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import safe, show
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.errors import PostroomError
+lazy from postroom.operate import pauses
 
 from .app_and_broker import broker_for
 from .audit_entries import command_actor
 from .errors import UsageError
 from .input import duration
 from .pause_targets import add_target, find_queues, resume_queue_command, target_name
+lazy from .keys import change_and_record, resume_command
 
 if TYPE_CHECKING:
     from postroom.operate.pauses import Activity
@@ -37,10 +39,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    from postroom.operate import pauses  # --help does without
-
-    from .keys import change_and_record, resume_command
-
     name = target_name(args)
     if args.timeout is not None and not args.wait:
         raise UsageError("--timeout limits the time of --wait: give both")

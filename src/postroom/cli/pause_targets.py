@@ -5,6 +5,7 @@ from typing import Any
 from postroom.base.text.shell import shell_command
 from postroom.base.wire.reserved_names import ALL_QUEUES
 from postroom.brokers.base import Broker
+lazy from postroom.operate.queue_names import require_queues
 
 from .audit_entries import add_reason
 from .errors import UsageError
@@ -28,8 +29,6 @@ def target_name(args: Any) -> str:
 
 
 def find_queues(broker: Broker, args: Any) -> list[str]:
-    from postroom.operate.queue_names import require_queues  # --help does without
-
     return [ALL_QUEUES] if args.all else require_queues(broker, args.name)
 
 

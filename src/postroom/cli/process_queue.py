@@ -6,6 +6,9 @@ Choose the queues with --all, --shared, --queue or -Q. SIGUSR1 acts like SIGTERM
 import os
 from typing import Any
 
+lazy from postroom.core.consumer.queue_selection import QueueSelection
+lazy from postroom.core.queues.class_attributes import WORKER_NUM
+
 from . import worker
 
 
@@ -24,15 +27,11 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    from postroom.core.consumer.queue_selection import QueueSelection  # --help does without
-
     queues = list(args.queue or args.multi_threaded or ())
     if args.queue_name is not None:
         queues = [args.queue_name]
     if args.queues is not None:
         queues = worker.celery_queues(args.queues)
     if args.worker_num is not None:
-        from postroom.core.queues.class_attributes import WORKER_NUM
-
         os.environ[WORKER_NUM] = str(args.worker_num)
     return worker.serve(args, QueueSelection(queues=queues, only_shared=args.shared))

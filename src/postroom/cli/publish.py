@@ -23,6 +23,8 @@ from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue, Route
 from postroom.errors import PostroomError, PublishError, WrongPayload
 from postroom.operate.queue_names import require_queue
+lazy from postroom.operate.events import enqueue
+lazy from postroom.operate.events.story import find_event_story
 
 from .app_and_broker import application_for, broker_for
 from .audit_entries import add_reason, record
@@ -107,9 +109,6 @@ def run(args: Any) -> None:
 
 
 def _run_again(args: Any) -> None:
-    from postroom.operate.events import enqueue  # A plain publish does without the search.
-    from postroom.operate.events.story import find_event_story
-
     if args.json is not None:
         raise UsageError("--again repeats the arguments of the finished job: leave out the JSON")
     if not args.again.strip():

@@ -18,6 +18,7 @@ from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.operate.events.cancel import purge_dead_letters, purge_queue
 from postroom.operate.queue_names import existing_figures, require_queue
+lazy from postroom.operate.events.leftovers import find_leftovers, remove_leftovers
 
 from .app_and_broker import application_for, broker_for
 from .audit_entries import add_reason, record
@@ -71,8 +72,6 @@ def run(args: Any) -> int:
 
 
 def _remove(args: Any) -> int:
-    from postroom.operate.events.leftovers import find_leftovers, remove_leftovers  # It imports the consumer.
-
     if args.all or args.dead:
         raise UsageError("--remove deletes one whole queue, so it cannot be combined with --all or --dead")
     broker = broker_for(args, args.name)

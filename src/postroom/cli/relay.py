@@ -11,8 +11,13 @@ from typing import Any
 
 from postroom.base.system.child_processes import stop_signals
 from postroom.errors import SettingsError
+lazy from postroom.base.system.child_processes import reset_inherited_signals
+lazy from postroom.core.relay.relay import relay
+lazy from postroom.core.relay.sources import sources
+lazy from postroom.operate.import_application import load_application
 
 from .app_and_broker import application_for
+lazy from .log import log_to_stderr
 
 log = logging.getLogger("postroom")
 
@@ -29,12 +34,6 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     app = application_for(args)
-    from postroom.base.system.child_processes import reset_inherited_signals
-    from postroom.core.relay.sources import sources
-    from postroom.operate.import_application import load_application
-
-    from .log import log_to_stderr
-
     reset_inherited_signals()
     log_to_stderr(as_json=args.json)
     load_application(app)
@@ -51,8 +50,6 @@ def run(args: Any) -> None:
             database.create_tables()
             database.close()
         return
-    from postroom.core.relay.relay import relay
-
     # Signals write into a pipe, because a handler must not take a lock that the interrupted thread may hold.
     reader, writer = os.pipe()
     os.set_blocking(writer, False)

@@ -11,6 +11,7 @@ import logging
 import sys
 from pathlib import Path
 from typing import Any
+lazy import pdb
 
 from postroom.base.formatting import format_duration, format_time
 from postroom.base.policy.verdict import FailureKind
@@ -92,8 +93,6 @@ def _format_job(job: EnqueuedJob) -> str:
 
 def _debug(error: BaseException) -> None:
     """Opens pdb at the exception, or at the one that has caused a signal such as ``Bury``."""
-    import pdb
-
     while isinstance(error, Signal | StepFailed) and error.__cause__ is not None:
         error = error.__cause__
     sys.stdout.flush()

@@ -10,10 +10,14 @@ from typing import Any
 from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import safe, show
 from postroom.base.wire.reserved_names import ALL_QUEUES
+lazy from postroom.operate import pauses
+lazy from postroom.operate.events.obstacles import describe_missing_workers
+lazy from postroom.operate.queue_names import known_queues
 
 from .app_and_broker import broker_for
 from .audit_entries import command_actor
 from .pause_targets import add_target, find_queues, resume_queue_command, target_name
+lazy from .keys import change_and_record, show_closures
 
 
 def add_arguments(parser: Any) -> None:
@@ -21,12 +25,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    from postroom.operate import pauses  # --help does without
-    from postroom.operate.events.obstacles import describe_missing_workers
-    from postroom.operate.queue_names import known_queues
-
-    from .keys import change_and_record, show_closures
-
     name = target_name(args)
     if args.key is not None:
         broker = broker_for(args, args.name)

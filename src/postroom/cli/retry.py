@@ -13,6 +13,7 @@ from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .cancel import for_each_id
 from .errors import UsageError
+lazy from .keys import show_closures, show_pause
 
 
 def add_arguments(parser: Any) -> None:
@@ -26,8 +27,6 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Makes the events due, and returns exit status 1 if any of them is not delayed."""
-    from .keys import show_closures, show_pause  # --help does without
-
     if args.all == bool(args.ids):
         raise UsageError("which jobs? postroom retry takes ids or --all")
     broker = broker_for(args, args.name)

@@ -9,9 +9,13 @@ SIGHUP stops them too. Under nohup it reloads the worker instead, and the other 
 
 import os
 from typing import Any
+lazy import asyncio
+
+lazy from postroom.base.system.child_processes import reset_inherited_signals
 
 from .app_and_broker import application_for
 from .input import add_worker_size_and_grace, ceiling_flags, pool_flags
+lazy from .supervise import run as supervise
 
 
 def add_arguments(parser: Any) -> None:
@@ -32,11 +36,5 @@ def run(args: Any) -> None:
     app = application_for(args)
     if args.broker is not None:
         os.environ["POSTROOM_BROKER"] = args.broker  # an argument would be visible to every user
-    import asyncio
-
-    from postroom.base.system.child_processes import reset_inherited_signals
-
-    from .supervise import run as supervise
-
     reset_inherited_signals()
     asyncio.run(supervise.run(app, grace=args.grace, pool=size_flags, reload=args.reload, as_json=args.json))

@@ -12,18 +12,31 @@ code.
 
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
+
+lazy from msgspec import structs
 
 from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.wire.reserved_names import celery_queue
 from postroom.errors import PostroomError
+lazy from postroom.base.policy.budgets import OPEN_FILES
+lazy from postroom.base.policy.startup import PoolFlags
+lazy from postroom.base.system.child_processes import reset_inherited_signals, restore_python_path
+lazy from postroom.base.system.container import allow_open_files, cores
+lazy from postroom.base.system.source_watcher import require_watchfiles
+lazy from postroom.core.consumer import in_process
+lazy from postroom.core.consumer.consumer import ConsumerOptions, consume
+lazy from postroom.core.consumer.queue_selection import QueueSelection
+lazy from postroom.core.executor import handler_log
+lazy from postroom.core.runtime.runtime import current
+lazy from postroom.operate.health.alerts import send_alerts
+lazy from postroom.operate.import_application import load_application
 
 from .app_and_broker import application_for
 from .errors import UsageError
 from .input import add_pool_size, address, memory, positive, seconds, up_to
-
-if TYPE_CHECKING:
-    from postroom.core.consumer.queue_selection import QueueSelection
+lazy from .log import log_to_stderr
 
 KILL_AFTER = 8.0
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
@@ -146,8 +159,6 @@ def add_options(parser: Any) -> None:
 def run(args: Any) -> int:
     if args.names and (args.all or args.shared):
         raise UsageError("name queues, or give --all or --shared, but not both")
-    from postroom.core.consumer.queue_selection import QueueSelection  # --help does without
-
     queues = list(args.queue or ())
     if args.queues is not None:
         queues += celery_queues(args.queues)
@@ -192,8 +203,6 @@ def _check_options(args: Any) -> None:
     if args.reload:
         if args.in_process or args.until_empty:
             raise UsageError("--reload does not work with --in-process or --until-empty: leave one of them out")
-        from postroom.base.system.source_watcher import require_watchfiles
-
         require_watchfiles()
 
 
@@ -203,19 +212,10 @@ def _run(args: Any, queues: QueueSelection) -> int:
     if args.loglevel is not None:
         os.environ["CELERY_LOG_LEVEL"] = args.loglevel  # Celery passes it to its own processes in this way
     flags = {} if args.broker is None else {"broker": args.broker}
-    from postroom.base.system.child_processes import reset_inherited_signals, restore_python_path
-
-    from .log import log_to_stderr
-
     reset_inherited_signals()
     style = log_to_stderr(as_json=args.json, verbose=args.verbose)
     prints_jobs = args.each or sys.stdout.isatty()
     if args.in_process:
-        from postroom.core.consumer import in_process
-        from postroom.core.executor import handler_log
-        from postroom.core.runtime.runtime import current
-        from postroom.operate.import_application import load_application
-
         restore_python_path()
         handlers_log = handler_log.log_to_stderr(style)
         current().extensions.awaits_startup = True
@@ -224,15 +224,6 @@ def _run(args: Any, queues: QueueSelection) -> int:
         return in_process.run(
             app, queues, flags, prints=prints_jobs, health=args.health, until_empty=args.until_empty
         )
-    import asyncio
-
-    from msgspec import structs
-
-    from postroom.base.policy.budgets import OPEN_FILES
-    from postroom.base.policy.startup import PoolFlags
-    from postroom.base.system.container import allow_open_files, cores
-    from postroom.core.consumer.consumer import ConsumerOptions, consume
-
     grace = DEFAULT_GRACE if args.grace is None else args.grace
     kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after
     pool = PoolFlags(args.processes, args.threads, args.concurrency, cores())
@@ -260,6 +251,4 @@ def _run(args: Any, queues: QueueSelection) -> int:
 
 
 async def _send_alerts(*arguments: Any) -> None:
-    from postroom.operate.health.alerts import send_alerts  # imported only if the setting alerts is used
-
     await send_alerts(*arguments)

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from traceback import walk_stack
 from typing import Final
+lazy import sysconfig
 
 from django.conf import settings
 
@@ -57,6 +58,4 @@ def _is_installed(file: Path) -> bool:
 
 
 def _scripts() -> Path:
-    import sysconfig  # few projects need it
-
     return Path(sysconfig.get_path("scripts")).resolve()

@@ -13,6 +13,7 @@ from django.core.signals import setting_changed
 from django.db import connections, router
 from django.dispatch import Signal
 from django.urls import get_resolver
+lazy from django.db.migrations.loader import MigrationLoader
 
 from postroom.base.finding import Finding
 from postroom.base.formatting import first_line, pluralize, truncate
@@ -64,8 +65,6 @@ def _apps_by_database() -> dict[str, set[str]]:
 
 
 def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
-    from django.db.migrations.loader import MigrationLoader  # only the doctor needs it
-
     with closing(connections[alias]) as connection:
         loader = MigrationLoader(None if is_missing(alias) else connection)
     applied = loader.applied_migrations

@@ -4,7 +4,7 @@ The page has a signed URL, which names the event and the user. The middleware ``
 Django imports every app's template tags, and with them this module, so it imports the status only when asked."""
 
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlencode
 
 from django.core import signing
@@ -17,9 +17,7 @@ from msgspec import structs
 from postroom.base.formatting import UNKNOWN, format_progress
 from postroom.base.wire.message import time_in_id
 from postroom.errors import PostroomError
-
-if TYPE_CHECKING:
-    from postroom.extensions.event_status import JobStatus
+lazy from postroom.extensions.event_status import JobStatus, event_status
 
 PATH: Final = "/postroom-event"
 TEMPLATES: Final = ("postroom/job_progress.html", "postroom/event_progress.html")
@@ -47,8 +45,6 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
     """Returns the state and HTML of the event that the signed ``?event`` names, as JSON. Responds with 403 if the
     signature is invalid or is another user's, and with 503 on a PostroomError. An unknown event counts as ready while
     it may still be published, unless ``?seen``, the state that the page has shown last, is a later one."""
-    from postroom.extensions.event_status import event_status
-
     signed = request.GET.get("event", "")
     seen = request.GET.get("seen", "")
     try:
@@ -86,8 +82,6 @@ def _may_still_be_published(signed: str, event_id: str) -> bool:
 
 def render_ready(queue: str, event_id: str) -> SafeString:
     """Renders what a page shows until its first poll."""
-    from postroom.extensions.event_status import JobStatus
-
     return shown(queue, event_id, JobStatus("ready"))
 
 

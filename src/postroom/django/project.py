@@ -17,6 +17,7 @@ from postroom.extend import current
 from . import manage
 from .apps import import_handlers
 from .connections import keep_caches
+lazy from .deployment import programs
 
 if TYPE_CHECKING:
     from postroom.operate.deploy.plan import Programs
@@ -26,8 +27,6 @@ VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 def postroom_programs() -> Programs:
     """Returns how this project's programs are started, for ``postroom deploy``."""
-    from .deployment import programs
-
     return programs()
 
 

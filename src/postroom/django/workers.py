@@ -11,6 +11,7 @@ from django.dispatch import receiver
 
 from postroom.errors import SettingsError
 from postroom.extend import setting
+lazy from postroom.live.outcomes import THREAD, tell_publishers
 
 
 @receiver(setting_changed)
@@ -27,15 +28,11 @@ def _tell_publishers_if_needed() -> None:
 
 @cache
 def _tell_publishers_once() -> None:
-    from postroom.live.outcomes import tell_publishers
-
     tell_publishers(_transaction)
 
 
 @contextmanager
 def _transaction() -> Iterator[None]:
-    from postroom.live.outcomes import THREAD
-
     try:
         with transaction.atomic():
             yield

@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Sequence
 from typing import Any
+lazy import asyncio
 
 from msgspec import Struct
 
@@ -92,8 +93,6 @@ class FormerNames(Extension):
             return handler(attempt)
 
         async def run_async(attempt: Attempt) -> Any:
-            import asyncio
-
             event = attempt.messages[0]
             if other_names or pauses.may_be_paused(targets_of(event)):
                 await asyncio.to_thread(admit, event)

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from threading import Lock
 from typing import Any, Final, Literal
+lazy import asyncio
 
 import msgspec
 from msgspec import Struct
@@ -81,8 +82,6 @@ class Output:
         reading.raise_failure()
 
     async def __aiter__(self) -> AsyncIterator[Chunk]:
-        import asyncio
-
         # Only now can the tenant of an async view be known.
         reading = await in_callers_context(partial(asyncio.to_thread, lambda: self._begin(self._new_wait())))
         while not reading.is_over:

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
+lazy import asyncio
 
 from postroom.base.system.annotations import UNREADABLE, type_hint
 from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
@@ -149,8 +150,6 @@ class ResultWait:
         return self._decode_result(row)
 
     async def wait_async(self) -> Any:
-        import asyncio
-
         while (row := await current().workers.call_in_thread(self._poll)) is None:
             await asyncio.sleep(self._next_poll_interval())
         return self._decode_result(row)

@@ -8,6 +8,7 @@ from flask import Flask, current_app, has_app_context
 
 from postroom.errors import DeclarationError
 from postroom.extend import Attempt, Extension, Handler, current
+lazy from postroom.sqlalchemy import bind
 
 
 def init_app(app: Flask) -> None:
@@ -31,8 +32,6 @@ def init_app(app: Flask) -> None:
         extensions.install(extension := AppContext(app), outermost=True)
     extension.app = app
     if "sqlalchemy" in app.extensions:
-        from postroom.sqlalchemy import bind
-
         bind(app.extensions["sqlalchemy"], app=app)
 
 

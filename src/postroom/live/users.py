@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 from uuid import UUID
+lazy import hashlib
 
 DIGEST_PREFIX: Final = "sha256:"
 
@@ -44,6 +45,4 @@ def names_to_revoke(user: object) -> list[str]:
 
 def digest(name: str) -> str:
     """Returns the text by which a revocation refers to a name without revealing it."""
-    import hashlib  # Every executor imports this module, and few need OpenSSL.
-
     return DIGEST_PREFIX + hashlib.sha256(name.encode()).hexdigest()

@@ -15,6 +15,9 @@ from postroom.errors import PostroomError
 from .dashboard import Dashboard
 from .live import Live
 from .route import Guard, HttpRoute
+lazy from .asgi import add_to_asgi
+lazy from .flask import add_to_flask
+lazy from .wsgi import add_to_wsgi
 
 __all__ = ["mount_dashboard", "mount_live"]
 
@@ -99,15 +102,9 @@ def _mount(app: Any, routes: Sequence[HttpRoute]) -> Any:
     if is_instance(app, "starlette.routing", "Router") or not callable(app):
         raise PostroomError(f"mount in the application itself, not in its {type(app).__name__}")
     if is_instance(app, "flask", "Flask"):
-        from .flask import add_to_flask
-
         return add_to_flask(app, routes)
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
         if find_spec("starlette") is None:
             raise PostroomError("mounting in an ASGI application needs Starlette: pip install starlette")
-        from .asgi import add_to_asgi
-
         return add_to_asgi(app, routes)
-    from .wsgi import add_to_wsgi
-
     return add_to_wsgi(app, routes)

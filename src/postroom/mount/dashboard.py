@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, quote
 
 from postroom.base.system.threads import in_background
+lazy from postroom.django.dashboard import without_project
 
 from .route import MAX_BODY, Request, Response, plain
 from .users import flag, logged_in, name_of
@@ -67,8 +68,6 @@ class Dashboard:
         return self._page(request)
 
     def _page(self, request: Request) -> Response:
-        from postroom.django.dashboard import without_project
-
         def rule(function: Callable[[Any, str], object] | None) -> Callable[[str], object] | None:
             return None if function is None else partial(request.call, function, request.user)
 

@@ -12,15 +12,20 @@ from postroom import extend
 from postroom.base.settings import PARSERS
 from postroom.base.system.threads import in_background, new_lock, patched_by_gevent
 from postroom.errors import PostroomError, SettingsError
+lazy from postroom.live.grant import LEASE, MEDIA_TYPE, Grant, cookie_path, from_another_host, parse_scope, with_scope
+lazy from postroom.live.hub import script
+lazy from postroom.live.page import position, queue_names
+lazy from postroom.live.send import audiences_with_ids
+lazy from postroom.live.token import COOKIE, HEADER, BadToken, check, choose_token, own_audience
+lazy from postroom.live.users import UserFields
 
 from .route import Request, Response, plain
 from .users import id_of, logged_in
+lazy from .live_server import MountedServer
 
 if TYPE_CHECKING:
-    from postroom.live.grant import Grant, Scope
+    from postroom.live.grant import Scope
     from postroom.live.token import Claims
-
-    from .live_server import MountedServer
 
 
 class Live:
@@ -53,8 +58,6 @@ class Live:
                 "live events need an event loop of asyncio, which cannot run beside gevent: run postroom live, and "
                 "give its address as the setting live_url"
             )
-        from .live_server import MountedServer
-
         current_setup = os.getpid(), extend.current(), extend.current().configuration.version
         with self._lock:
             started_for, server = self._running or (None, None)
@@ -72,9 +75,6 @@ class Live:
 
     def is_still_granted(self, request: Request) -> bool:
         """Returns whether the request's user is that of its token, and still has all the token's rights."""
-        from postroom.live.token import own_audience
-        from postroom.live.users import UserFields
-
         claims = self._claims(request)
         if claims is None or request.call(UserFields(request.user).id) != claims.user:
             return False
@@ -86,8 +86,6 @@ class Live:
 
     def _claims(self, request: Request) -> Claims | None:
         """Returns the claims of the request's token, or None if it has no valid one, which the server then says."""
-        from postroom.live.token import HEADER, BadToken, check, choose_token
-
         page_token = request.headers.get(HEADER.lower(), "")
         token = choose_token(page_token, request.headers.get("authorization", ""), request.cookie)
         try:
@@ -97,10 +95,6 @@ class Live:
 
     def _grant(self, request: Request, scope: Scope) -> Grant | None:
         """Returns what the user may do in this scope, or None if the user is not logged in or has no audience."""
-        from postroom.live.grant import Grant, with_scope
-        from postroom.live.page import queue_names
-        from postroom.live.send import audiences_with_ids
-
         if not request.call(logged_in, request.user):
             return None
         names = audiences_with_ids(_call_for_list(request, with_scope(self._audiences, scope)))
@@ -112,10 +106,6 @@ class Live:
         return Grant(self._secret(), user_id, names, queues, request.began, scope=checked_scope)
 
     def _token(self, request: Request) -> Response:
-        from postroom.live.grant import LEASE, MEDIA_TYPE, cookie_path, parse_scope
-        from postroom.live.page import position
-        from postroom.live.token import COOKIE
-
         try:
             scope = parse_scope(request.parameters().get("scope", ""))
         except PostroomError as error:
@@ -154,8 +144,6 @@ class Live:
 
 
 def _script() -> Response:
-    from postroom.live.hub import script
-
     return Response(200, *script())
 
 
@@ -171,8 +159,6 @@ def _repeats_login(request: Request) -> bool:
 
 
 def _is_from_another_host(request: Request) -> bool:
-    from postroom.live.grant import from_another_host
-
     return from_another_host(request.method, request.headers.get("origin", ""), request.headers.get("host", ""))
 
 

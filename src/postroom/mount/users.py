@@ -1,11 +1,9 @@
 """Reads the application's users, which may be models, dicts, or just names or ids."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from postroom.errors import PostroomError
-
-if TYPE_CHECKING:
-    from postroom.live.users import UserFields
+lazy from postroom.live.users import UserFields
 
 
 def logged_in(user: Any) -> bool:
@@ -36,6 +34,4 @@ def id_of(user: Any) -> str:
 
 
 def _fields(user: Any) -> UserFields:
-    from postroom.live.users import UserFields  # a mount imports nothing before the first request
-
     return UserFields(user)

@@ -6,11 +6,12 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy import URL, Connection, Engine, create_engine, event, insert, table
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
+lazy from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.databases.tables import OUTBOX
@@ -20,9 +21,6 @@ from postroom.extend import current, settings
 
 from .internals import engines_by_app
 from .writes import writes_of
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession  # they need greenlet, which is optional
 
 _ASYNCIO: Final = "sqlalchemy.ext.asyncio"
 _BLOCKING_DRIVERS: Final = {"postgresql": "psycopg", "sqlite": "pysqlite", "mysql": "pymysql", "mariadb": "pymysql"}
@@ -163,8 +161,6 @@ class Binding:
         """Returns a new async session, from the application's factory if it has bound one. Raises SettingsError."""
         if self._async is None:
             raise SettingsError("no async engine is bound: pass one to postroom.sqlalchemy.bind() too")
-        from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
-
         if isinstance(self._async, AsyncEngine):
             return AsyncSession(**{"bind": self._async, "expire_on_commit": False, **options})
         factory: Callable[..., AsyncSession] = getattr(self._async, "session_factory", self._async)

@@ -4,6 +4,8 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
+lazy from starlette.middleware import Middleware
+
 from postroom.errors import SettingsError
 
 from . import held_operations, scopes, sessions
@@ -16,8 +18,6 @@ def follow_requests(app: Any) -> None:
     """Adds Postroom's middleware to the application. It is idempotent. Raises SettingsError."""
     if not hasattr(app, "user_middleware"):
         raise SettingsError(f"app= of bind() takes an application of FastAPI, Starlette or Flask, not {app!r:.80}")
-    from starlette.middleware import Middleware
-
     if app in _followed:
         return
     _followed.add(app)

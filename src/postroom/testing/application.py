@@ -2,10 +2,15 @@
 
 from contextvars import Context, copy_context
 
+lazy from django.conf import settings
+lazy from django.urls import set_script_prefix, set_urlconf
+lazy from django.utils import timezone, translation
+
 from postroom.base.settings import DJANGO
 from postroom.base.system.libraries import imported
 from postroom.core.queues import discovery
 from postroom.core.runtime.runtime import setting
+lazy from postroom.django.apps import import_handlers
 
 
 def django_is_used() -> bool:
@@ -25,10 +30,6 @@ def handler_context() -> Context:
 
 def _use_settings() -> None:
     """Resets this context's language, time zone and URLs to those of Django's settings."""
-    from django.conf import settings
-    from django.urls import set_script_prefix, set_urlconf
-    from django.utils import timezone, translation
-
     translation.deactivate()
     timezone.deactivate()
     set_urlconf(None)
@@ -39,8 +40,6 @@ def load_handlers() -> None:
     """Imports the handlers of Django's apps, or of the setting ``app``. Otherwise the test must import them
     itself."""
     if django_is_used():
-        from postroom.django.apps import import_handlers
-
         import_handlers()
     elif setting("app") != DJANGO:
         discovery.load_configured()

@@ -13,8 +13,11 @@ from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final
 
+lazy from django.db.transaction import Atomic
+
 from postroom.base.system.libraries import imported
 from postroom.core.runtime.runtime import current
+lazy from postroom.sqlalchemy.internals import TRANSACTION_ENDS
 
 from .application import django_is_used
 
@@ -34,12 +37,8 @@ def committing() -> Iterator[None]:
 def install() -> None:
     """Wraps the methods of the libraries that are in use. It is idempotent."""
     if django_is_used():
-        from django.db.transaction import Atomic
-
         _wrap(Atomic, "__exit__")
     if imported("sqlalchemy.orm") and hasattr(imported("sqlalchemy"), "Connection"):  # version 2
-        from postroom.sqlalchemy.internals import TRANSACTION_ENDS
-
         for owner, name in TRANSACTION_ENDS:
             _wrap(owner, name)
 

@@ -12,7 +12,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from postroom.base.system.libraries import imported
 from postroom.core.outbox.rows import OutboxRow, Transaction
@@ -23,9 +23,7 @@ from postroom.core.runtime.runtime import broker
 from .commits_driver import PostgreSQLWatcher, SQLiteWatcher
 from .mysql_outbox import HandedOver
 from .outbox_write import OutboxWrite
-
-if TYPE_CHECKING:
-    from .commits_sqlalchemy import SQLAlchemyWatcher
+lazy from .commits_sqlalchemy import SQLAlchemyWatcher
 
 log = logging.getLogger("postroom")
 
@@ -114,8 +112,6 @@ class Commits:
         self._at_end.close()
 
     def _of_sqlalchemy(self) -> SQLAlchemyWatcher:
-        from .commits_sqlalchemy import SQLAlchemyWatcher
-
         with self._lock:
             if self._sqlalchemy is None:
                 self._sqlalchemy = SQLAlchemyWatcher(self._at_end)

@@ -38,6 +38,7 @@ from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
+lazy from postroom.extensions.flows.messages import TIMER_PREFIX
 
 from .drained import Drained
 from .fault_mode import Faults
@@ -153,8 +154,6 @@ class Drain(InlineConsumer):
     def _hold_timers(self) -> None:
         if self._held is None:
             return
-        from postroom.extensions.flows.messages import TIMER_PREFIX  # a test without flows imports none of them
-
         for name in self.broker.queues():
             if role_of(name) is QueueRole.SIGNALS:
                 with self.broker.lock:

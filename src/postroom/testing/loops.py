@@ -11,6 +11,8 @@ from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any
 
+lazy from asgiref.sync import AsyncToSync, SyncToAsync, async_to_sync
+
 from postroom.base.system.threads import call_into_future
 from postroom.core.executor.callers_loop import CallersLoop, cancel_other_tasks
 from postroom.core.runtime.event_context import in_event_context
@@ -69,7 +71,6 @@ class DjangoLoop(HandlerLoop):
 
     def to_sync(self, handler: Callable[[Any], Awaitable[Any]]) -> Callable[[Any], Any]:
         """Returns a plain function that runs an async handler on this loop."""
-        from asgiref.sync import SyncToAsync, async_to_sync
 
         async def run(payload: Any) -> Any:
             with in_event_context():
@@ -84,8 +85,6 @@ class DjangoLoop(HandlerLoop):
         return consume
 
     def begin[T](self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> Future[T]:
-        from asgiref.sync import AsyncToSync
-
         async def run() -> T:
             AsyncToSync.executors.current = self
             return await function()

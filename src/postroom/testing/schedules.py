@@ -21,6 +21,10 @@ from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues import registry
+lazy from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleState
+lazy from postroom.extensions.schedules.changes import ScheduleEvent
+lazy from postroom.extensions.schedules.handler import RETRY_INTERVAL
+lazy from postroom.extensions.schedules.store import ScheduleStore
 
 
 class InlineSchedules:
@@ -140,11 +144,6 @@ class _RunTimeSchedules:
         self._swept_at = -math.inf
 
     def start_due(self, now: float, changed_at: float) -> float:
-        from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleState
-        from postroom.extensions.schedules.changes import ScheduleEvent
-        from postroom.extensions.schedules.handler import RETRY_INTERVAL
-        from postroom.extensions.schedules.store import ScheduleStore
-
         store = ScheduleStore()
         active = store.due(ScheduleState.ACTIVE, FOR_EVER, 1)
         stalled_schedules = store.due(ScheduleState.STALLED, changed_at + RETRY_INTERVAL, 1)

@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
+lazy from freezegun import freeze_time
+
 from postroom.base.system.libraries import imported
 
 MoveTo = Callable[[float], None]
@@ -42,8 +44,6 @@ def _nested_travel() -> Iterator[MoveTo]:
 
 @contextmanager
 def _nested_freeze() -> Iterator[MoveTo]:
-    from freezegun import freeze_time
-
     # Freezegun also stops the monotonic clock. If the test lets it tick, its jobs may rely on that to sleep.
     started_at = time.monotonic()
     utc_now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC).replace(tzinfo=None)

@@ -15,6 +15,7 @@ from postroom.core.runtime.attempt import running
 from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.handler_loop import HandlerLoop, awaited_here, current_loop
 from postroom.core.runtime.workers import Workers
+lazy from postroom.sqlalchemy.internals import run_in_greenlet
 
 from . import commit_hooks
 from .application import django_is_used
@@ -74,8 +75,6 @@ class InlineWorkers(Workers):
             return
         commit_hooks.install()
         if imported("postroom.sqlalchemy.held_operations") and imported("greenlet"):
-            from postroom.sqlalchemy.internals import run_in_greenlet
-
             await run_in_greenlet(_release_held)  # It may query an async session.
         else:
             _release_held()

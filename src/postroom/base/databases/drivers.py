@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
 from typing import Any, Final
+lazy import sqlite3
 
 CANCEL_TIMEOUT: Final = 5.0
 """Seconds after which psycopg gives up a request to cancel."""
@@ -102,8 +103,6 @@ class SQLite(DriverConnection):
         return not is_own_thread
 
     def cancel(self) -> None:
-        import sqlite3
-
         with suppress(sqlite3.ProgrammingError):  # it is closed
             self._connection.interrupt()
 

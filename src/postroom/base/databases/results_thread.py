@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Sequence
 from copy import copy
 from typing import Any, Final, Self
+lazy import asyncio
 
 from msgspec import Struct
 
@@ -146,8 +147,6 @@ class ResultsThread:
         return queries
 
     async def _run_async(self, statement: Statement, *, changes: bool, check: Statement | None) -> tuple[Any, Any]:
-        import asyncio
-
         deadline = time.monotonic() + STATEMENT_TIMEOUT
         while True:
             query = Query(*statement, changes=changes, epoch=self._epoch)

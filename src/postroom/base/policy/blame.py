@@ -3,6 +3,7 @@
 from collections.abc import Hashable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final
+lazy import signal
 
 from msgspec import Struct
 
@@ -113,8 +114,6 @@ class Crash(Struct, frozen=True, eq=False):
 
 def signal_name(number: int) -> str:
     """Returns a signal's name, such as ``SIGKILL``, or its number if it has no name."""
-    import signal
-
     try:
         return signal.Signals(number).name
     except ValueError:

@@ -3,6 +3,7 @@
 from collections import Counter, deque
 from itertools import islice, pairwise
 from typing import Final, NamedTuple
+lazy from statistics import StatisticsError, correlation
 
 INTERVAL: Final = 5.0
 """Seconds between two samples."""
@@ -109,8 +110,6 @@ class MemoryTrend:
 
 
 def _correlation(events: list[int], added_bytes: list[int]) -> float:
-    from statistics import StatisticsError, correlation  # a consumer starts faster without it
-
     try:
         return correlation(events, added_bytes)
     except StatisticsError:  # one of them is constant

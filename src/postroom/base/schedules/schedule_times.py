@@ -15,11 +15,15 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache
 from itertools import islice, pairwise, takewhile
 from typing import Final, Literal
+lazy from zoneinfo import ZoneInfo, available_timezones
 
 from msgspec import Struct, structs
+lazy from cronsim import CronSim, CronSimError
 
 from postroom.base.system.durations import UNIT_SECONDS, Duration, in_seconds
 from postroom.errors import DeclarationError
+
+lazy from .cron_forms import normalize_cron
 
 Missed = Literal["latest", "all", "none"]
 
@@ -151,8 +155,6 @@ def _cron_times(expression: str, start: datetime, timezone: tzinfo) -> Iterator[
 
     CronSim adjusts only five fields to a change of the clocks, so the seconds are matched separately. An expression
     for every hour needs no adjustment. That includes ``0-23``, which ``doubt`` recommends in place of ``*``."""
-    from cronsim import CronSim
-
     fields = expression.split()
     has_seconds = len(fields) == 6
     if not has_seconds or fields[_HOUR_INDEX] in ("*", "0-23"):
@@ -220,8 +222,6 @@ def zone(name: str) -> tzinfo:
     """Returns the time zone of this name, in any letter case. UTC needs no time zone files."""
     if name.upper() == "UTC":
         return UTC
-    from zoneinfo import ZoneInfo
-
     try:
         return ZoneInfo(name)
     except KeyError:
@@ -231,18 +231,12 @@ def zone(name: str) -> tzinfo:
 @cache
 def _zone_names() -> dict[str, str]:
     """Returns the names of all time zones by their lower case. It reads many files."""
-    from zoneinfo import available_timezones
-
     return {name.lower(): name for name in available_timezones()}
 
 
 def _validate(original: ScheduleTimes) -> ScheduleTimes:
     """Validates the schedule's expression and time zone, and returns the schedule with the expression in the standard
     form. Raises DeclarationError, also if the schedule is never due."""
-    from cronsim import CronSimError
-
-    from .cron_forms import normalize_cron
-
     if not isinstance(original.cron, str):
         raise DeclarationError(f'cron({original.cron!r}): write a text such as "0 7 * * mon"')
     if len(original.cron) > MAX_CRON_LENGTH:

@@ -10,6 +10,9 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
+lazy import ctypes
+lazy import logging
+lazy import subprocess
 
 PYTHONPATH_BEFORE: Final = "POSTROOM_PYTHONPATH_BEFORE"
 """The environment variable that saves the user's PYTHONPATH while a process of Postroom's runs with another one."""
@@ -38,8 +41,6 @@ _masks: Final[dict[int, Any]] = {}
 def python_command(*arguments: str) -> list[str]:
     """Returns a command line that runs this Python with ``arguments``, and with the interpreter options of this
     process, such as ``-O``, ``-X dev`` and ``-W error``."""
-    import subprocess  # executors need only the rest of this module
-
     options = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # multiprocessing uses it too
     return [sys.executable, *options, *arguments]
 
@@ -47,8 +48,6 @@ def python_command(*arguments: str) -> list[str]:
 def prctl(option: int, value: int | bytes) -> bool:
     """Sets one of Linux's options for this process (https://man7.org/linux/man-pages/man2/prctl.2.html). Returns
     whether that has worked."""
-    import ctypes  # most consumers do not need it
-
     argument = ctypes.c_ulong(value) if isinstance(value, int) else value
     return sys.platform == "linux" and not ctypes.CDLL(None).prctl(option, argument)
 
@@ -66,8 +65,6 @@ def stop_signals() -> list[signal.Signals]:
     starts those again that cannot reload. Under ``nohup``, that signal stays ignored, and this function logs so."""
     numbers = [signal.SIGTERM, signal.SIGINT]
     if ignores_sighup():
-        import logging  # --help does without
-
         logging.getLogger("postroom").info(SIGHUP_IGNORED_MESSAGE)
     else:
         numbers.append(signal.SIGHUP)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
+lazy import resource
 
 from .process_usage import TreeMeter
 
@@ -79,8 +80,6 @@ def _infer_cores_from_memory(folder: Path) -> int | None:
 def max_threads(root: Path = Path("/")) -> int | None:
     """Returns how many threads and processes this user or container may have, or None if there is no limit. A small
     dyno on Heroku allows 256."""
-    import resource  # Windows has no such module
-
     limits = [_read_number(group.folder / "pids.max") for group in _control_groups(root, "pids")]
     user_limit, _ = resource.getrlimit(resource.RLIMIT_NPROC)
     if user_limit != resource.RLIM_INFINITY:
@@ -91,8 +90,6 @@ def max_threads(root: Path = Path("/")) -> int | None:
 def allow_open_files(limit: int) -> int:
     """Raises the soft limit of open files towards ``limit``, for this process and its future children. Returns how
     many of them are allowed."""
-    import resource  # Windows has no such module
-
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard_limit != resource.RLIM_INFINITY:
         limit = min(limit, hard_limit)

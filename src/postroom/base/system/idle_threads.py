@@ -11,6 +11,7 @@ from concurrent.futures import Executor, Future
 from contextvars import Context
 from functools import partial
 from typing import Any, Final
+lazy import asyncio
 
 from msgspec import Struct
 
@@ -126,8 +127,6 @@ class ShrinkingThreadPool(Executor):
 
     def _provide_thread(self) -> None:
         """Wakes or starts a thread for the waiting calls. If the system refuses a new one, it tries again later."""
-        import asyncio  # A process with only synchronous handlers does not need it.
-
         with self._lock:
             if not self._calls:
                 return

@@ -8,6 +8,8 @@ from contextlib import suppress
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path
 
+lazy import watchfiles
+
 from postroom.errors import PostroomError
 
 log = logging.getLogger("postroom")
@@ -56,8 +58,6 @@ class SourceWatcher:
 async def watch_sources(folders: list[str], on_change: Callable[[], None]) -> None:
     """Calls ``on_change`` when Python files below the folders were saved, created or deleted, after deleting their
     bytecode. Changes within 50 ms cause one call."""
-    import watchfiles
-
     is_source = watchfiles.PythonFilter()
 
     def is_source_or_folder(change: watchfiles.Change, path: str) -> bool:

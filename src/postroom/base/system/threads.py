@@ -19,15 +19,13 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import asyncio
+lazy from concurrent.futures import Future
 
 from postroom.base.system.libraries import imported
 from postroom.base.system.windows import register_at_fork
 from postroom.errors import PostroomError
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
 
 _START_TIMEOUT: Final = 1.0
 """Seconds for which a caller waits until a new ``ServiceThread`` runs."""
@@ -208,8 +206,6 @@ def call_with_timeout[T](work: Callable[[], T], name: str, seconds: float) -> T:
 
 def off_the_loop[T](work: Callable[[], T], seconds: float = 30.0) -> T:
     """Returns ``work()``. If an event loop runs on this thread, calls it on another, and waits up to ``seconds``."""
-    import asyncio
-
     if asyncio._get_running_loop() is None:
         return work()
     return call_with_timeout(work, "postroom-results", seconds)
@@ -221,8 +217,6 @@ def in_background[T](work: Callable[[], T], name: str = "postroom-background") -
 
     Python does not join this thread at its exit, as it does those of ``asyncio.to_thread``.
     """
-    from concurrent.futures import Future  # a process that only publishes does not need it
-
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
     threading.Thread(target=call_into_future, args=(future, work), name=name, daemon=True, context=Context()).start()
@@ -232,8 +226,6 @@ def in_background[T](work: Callable[[], T], name: str = "postroom-background") -
 def on_new_loop[T](work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
     """Runs ``work``, which must have a deadline of its own, on a new event loop and returns its result. Uses another
     thread if this one already runs a loop, and under gevent, where all greenlets would see the loop."""
-    import asyncio  # a process that only publishes does not need these
-    from concurrent.futures import Future
 
     def run_here() -> T:
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # it leaves the thread's own loop alone

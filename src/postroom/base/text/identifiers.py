@@ -3,6 +3,7 @@
 import re
 from functools import cache
 from typing import Final
+lazy from http import HTTPStatus
 
 # The label of a status or error code, such as "exit_code". The lookbehinds exclude codes that are data: "zip code".
 _LABEL: Final = r"""
@@ -92,8 +93,6 @@ def codes_in(message: str) -> list[str]:
 def _compile(pattern: str) -> re.Pattern[str]:
     """Compiles a pattern at its first use, with HTTP's codes for ``<STATUS>``, and with their phrases too for
     ``<PHRASE>``. Every process imports this module, and few of them need it."""
-    from http import HTTPStatus
-
     statuses = [status for status in HTTPStatus if status >= HTTPStatus.MULTIPLE_CHOICES]
     codes = "|".join(str(status.value) for status in statuses)
     phrases = "|".join(f"{status.value}:?[ ]{re.escape(status.phrase)}" for status in statuses)

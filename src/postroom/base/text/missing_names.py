@@ -1,6 +1,9 @@
 """The error for a name that the package ``postroom`` lacks, with a hint if another task queue has it."""
 
 from types import FrameType
+lazy from dis import opname
+
+lazy from .guesses import NAMES
 
 
 def missing_name(module: str, name: str, caller: FrameType | None) -> AttributeError | ImportError:
@@ -9,10 +12,6 @@ def missing_name(module: str, name: str, caller: FrameType | None) -> AttributeE
     # ``from postroom import cli`` asks for a submodule before it imports it, which is no mistake.
     if caller is None or name.startswith("_") or caller.f_globals.get("__name__", "").startswith("importlib."):
         return AttributeError(message)
-    from dis import opname
-
-    from .guesses import NAMES
-
     if name not in NAMES:
         return AttributeError(message)
     hint = f"{message}: write {NAMES[name]}"

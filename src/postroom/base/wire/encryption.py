@@ -11,8 +11,11 @@ import traceback
 from collections.abc import Callable
 from functools import lru_cache, wraps
 from typing import Any, Final
+lazy import hmac
 
 import msgspec
+lazy import pydantic
+lazy from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 
 from postroom.base.masking import MASK, job_secrets
 from postroom.base.signals import NeedsNewerCode
@@ -85,15 +88,11 @@ def has_key() -> bool:
 
 @lru_cache(8)
 def _cipher(keys: tuple[str, ...]) -> Any:
-    from cryptography.fernet import Fernet, MultiFernet
-
     return MultiFernet([Fernet(key) for key in keys])
 
 
 def digest(data: bytes) -> str:
     """Returns an HMAC of the data. It is derived from the last key, which stays the same when a new one is added."""
-    import hmac  # A process without secrets does without it.
-
     derived_key = hmac.digest(base64.urlsafe_b64decode(_key_source()[-1]), b"postroom digest", "sha256")
     return hmac.digest(derived_key, data, "sha256").hex()
 
@@ -225,16 +224,12 @@ def _is_token(data: Any) -> bool:
 def _secret_object(kind: str, value: Any) -> Any:
     if isinstance(value, str) and (kind == "Secret" or "pydantic" not in sys.modules):
         return Secret(value)
-    import pydantic
-
     return getattr(pydantic, kind)(value)
 
 
 def _decrypt(token: str) -> bytes:
     if not has_key():
         raise UnknownKey("a secret is encrypted, and this process has no key: add it to the setting encryption_keys")
-    from cryptography.fernet import InvalidToken
-
     try:
         plaintext: bytes = _cipher(_key_source()).decrypt(token.encode())
     except InvalidToken:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping
 from itertools import product
 from typing import Final
+lazy import hashlib
 
 from msgspec import Struct
 
@@ -196,8 +197,6 @@ def bounded_key(text: str) -> str:
     key_bytes = text.encode()
     if len(key_bytes) <= MAX_KEY_BYTES:
         return text
-    import hashlib  # seldom needed
-
     return "blake2b:" + hashlib.blake2b(key_bytes, digest_size=32).hexdigest()
 
 

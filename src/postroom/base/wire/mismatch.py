@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
+lazy from pydantic_core import PydanticKnownError
+
 MAX_PROBLEMS: Final = 5
 
 _QUOTED_BY_MSGSPEC: Final = re.compile(r"^(Invalid (?:enum )?value) .*?( - at `[^`]*`)?$", re.DOTALL)
@@ -40,8 +42,6 @@ def _format_location(location: tuple[str | int, ...], schema_names: set[str]) ->
 
 
 def _describe_problem(problem: dict[str, Any]) -> str:
-    from pydantic_core import PydanticKnownError
-
     error_type = problem["type"]
     context = problem.get("ctx")
     if error_type not in ("value_error", "assertion_error"):

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
+lazy from pydantic_core import core_schema
 
 
 class ResponseStruct(msgspec.Struct, frozen=True):
@@ -15,8 +16,6 @@ class ResponseStruct(msgspec.Struct, frozen=True):
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
-        from pydantic_core import core_schema
-
         fields = {
             field.name: core_schema.typed_dict_field(handler.generate_schema(field.type))
             for field in msgspec.structs.fields(cls)

@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from functools import lru_cache, partial
 from typing import Any, Final, get_args, get_origin
 
+lazy from pydantic_core import core_schema
+
 from postroom.base.masking import MASK, job_secrets
 from postroom.base.system.annotations import field_types
 from postroom.base.system.libraries import imported
@@ -65,8 +67,6 @@ class Secret:
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
-        from pydantic_core import core_schema
-
         from_text = core_schema.no_info_after_validator_function(cls, core_schema.str_schema())
         from_python = core_schema.union_schema([core_schema.is_instance_schema(cls), from_text])
         masking = core_schema.plain_serializer_function_ser_schema(

@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
+lazy import asyncio
 
 from postroom.base.databases.batches import Batches
 from postroom.base.system.threads import on_new_loop
@@ -41,7 +42,6 @@ class Storage(ABC):
     def read_range(self, stream: str, start: int | None, age: float, last: int, take: PageCallback) -> None:
         """Passes entries to ``take``, from where ``reader`` begins at least up to the offset ``last``, which must
         be in that range. Raises BrokerError."""
-        import asyncio
 
         async def read() -> None:
             reader = self.reader(stream, start, age)

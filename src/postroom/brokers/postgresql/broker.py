@@ -21,6 +21,7 @@ from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import DISCARD_BATCH_SIZE, MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.brokers.tables.watch import own
+lazy from postroom.brokers.tables.session import TableSession
 
 from . import address, claims, deletion, faults, liveness, offsets
 from . import statements as sql
@@ -37,6 +38,9 @@ from .results import results
 from .schema import DECLARE
 from .streams import Reader, Streams
 from .transactions import PostgreSQLTransactions
+lazy from . import backlog, diagnose, questions
+lazy from .history import PostgreSQLSegments
+lazy from .session_thread import PostgreSQLThread
 
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
@@ -75,10 +79,6 @@ class PostgreSQLBroker(TableBroker):
         self.controls = PostgreSQLControls(self._rows)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
-        from postroom.brokers.tables.session import TableSession
-
-        from .session_thread import PostgreSQLThread
-
         # The session shares this broker's connection for its queries, because a server allows few connections.
         return TableSession(loop, listener, self, partial(PostgreSQLThread, self._server, name, loop))
 
@@ -93,18 +93,12 @@ class PostgreSQLBroker(TableBroker):
             connection.change(deletion.DELETE_STREAM, stream)
 
     def history_tables(self) -> SegmentTables:
-        from .history import PostgreSQLSegments
-
         return PostgreSQLSegments(self._link)
 
     def diagnose(self, declared: Sequence[str] = ()) -> Generator[Finding, None, bool]:
-        from . import diagnose
-
         return (yield from diagnose.server(self._server))
 
     def hazards(self) -> list[Problem]:
-        from . import diagnose
-
         with faults.as_broker_error(self._server):
             return diagnose.hazards(self._link)
 
@@ -116,8 +110,6 @@ class PostgreSQLBroker(TableBroker):
                 connection.notify("")
 
     def risks(self) -> Iterator[tuple[str, Finding]]:
-        from . import diagnose
-
         return diagnose.risks(self._server)
 
     def close(self) -> None:
@@ -134,8 +126,6 @@ class PostgreSQLBroker(TableBroker):
             sessions = self._rows(sql.HOLDERS, question.queue, question.event)
         else:
             sessions = self._rows(liveness.LIVE)
-        from . import questions  # a process that only publishes asks nobody
-
         with faults.as_broker_error(self._server):
             questions.ask(self._link, [session for (session,) in sessions], question, seconds, take)
 
@@ -143,8 +133,6 @@ class PostgreSQLBroker(TableBroker):
         self._rows(DECLARE, [queue])
 
     def backlog_query(self, queues: Sequence[str]) -> str:
-        from . import backlog
-
         return backlog.query(self._server.schema, queues)
 
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:

@@ -6,6 +6,7 @@ from typing import Any
 import psycopg
 
 from postroom.base.url import split, without_login
+lazy from postroom.brokers import secrets_file
 
 
 class Credentials:
@@ -25,8 +26,6 @@ class Credentials:
         them and there is no secrets file, asks the application for its current credentials, and tries once more if
         they differ. Exceptions propagate."""
         if self._secrets:
-            from postroom.brokers import secrets_file  # most projects have none
-
             return connect(password=secrets_file.read_password(self._secrets, "postgresql_password"))
         tried = self._url
         try:

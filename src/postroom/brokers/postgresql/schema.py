@@ -25,6 +25,8 @@ Entries of streams stay in ``entries``. ``offsets`` has their order, as ``offset
 import re
 from typing import TYPE_CHECKING, Final
 
+lazy from psycopg import errors
+
 from postroom.base.databases.origin import HeldBack, record_origin
 from postroom.base.databases.restores import BEING_RESTORED, RESTORE_IS_CONNECTED, lacks_key_sql
 from postroom.base.text.shell import shell_command
@@ -323,8 +325,6 @@ def prepare(connection: PostgreSQLConnection) -> None:
 
     Raises psycopg.Error, HeldBack during a restore, or BrokerError if this role may not create the tables or a
     newer Postroom has made them."""
-    from psycopg import errors
-
     try:
         ((version, is_restoring),) = connection.execute(f"SELECT ({_VERSION}), {_LACKS_KEYS}")
     except errors.UndefinedTable:
@@ -343,8 +343,6 @@ def prepare(connection: PostgreSQLConnection) -> None:
 def make(connection: PostgreSQLConnection) -> None:
     """Creates the missing tables and applies the pending upgrades. Raises psycopg.Error, or BrokerError if the server
     is too old or this role lacks the privileges."""
-    from psycopg import errors
-
     server = connection.server
     schema = f'"{server.schema}"'
     ((number, user, has_schema),) = connection.execute(

@@ -64,6 +64,9 @@ from .requests import RabbitMQRequests
 from .rotation import CarefulReader
 from .sender import Sender
 from .shared_reading import SharedReading
+lazy from . import diagnose, policies
+lazy from . import management as api
+lazy from .session import RabbitMQSession
 
 if TYPE_CHECKING:
     from postroom.base.finding import Finding
@@ -135,8 +138,6 @@ class RabbitMQBroker(Broker):
         self._unchecked_hazards: list[str] = []
         self._last_management_error = ""  # the last logged error; empty once the API answers again
         if management is not None:
-            from . import management as api  # late, so that publishers do not import an HTTP client
-
             self._management = api.Management(management, self._address, url, secrets)
 
     def declare(self, queue: str, keys: bool = False) -> None:
@@ -193,8 +194,6 @@ class RabbitMQBroker(Broker):
         self._requests.request(queue, message, timeout, reply)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
-        from .session import RabbitMQSession  # late, because publishers do not need it
-
         reader = CarefulReader(partial(unroutable.temporary, self._connect), self._has_delivery_limit)
         return RabbitMQSession(loop, listener, name, self._connect, reader)
 
@@ -421,8 +420,6 @@ class RabbitMQBroker(Broker):
         self._request(dead_letters.add_dead, queue, letters)
 
     def diagnose(self, declared: Sequence[str] = ()) -> Generator[Finding, None, bool]:
-        from . import diagnose
-
         yield from diagnose.hosts(self._address)
         names = sorted({*declared, *self.queues()})
         forms: dict[str, str] = {}
@@ -434,8 +431,6 @@ class RabbitMQBroker(Broker):
         return True
 
     def hazards(self) -> list[Problem]:
-        from . import diagnose, policies
-
         unchecked: list[str] = []
         problems = [
             *(self._ask_management(policies.hazards) or []),
@@ -448,8 +443,6 @@ class RabbitMQBroker(Broker):
         return self._unchecked_hazards
 
     def risks(self) -> Iterator[tuple[str, Finding]]:
-        from . import diagnose
-
         return diagnose.risks(self._address)
 
     def close(self) -> None:

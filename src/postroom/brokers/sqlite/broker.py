@@ -24,6 +24,7 @@ from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import DISCARD_BATCH_SIZE, MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.errors import BrokerError
+lazy from postroom.brokers.tables.session import TableSession
 
 from . import address, cleanup, deletion, faults, liveness, streams, wake
 from . import statements as sql
@@ -33,6 +34,10 @@ from .origin import STORE, executor_of
 from .publish import SQLitePublisher
 from .results import results
 from .schema import BLOCKED, DELAYED, READY, declare, queue_id
+lazy from . import diagnose, questions
+lazy from .history import SQLiteSegments
+lazy from .replies import SQLiteReplies
+lazy from .session_thread import SQLiteThread
 
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
@@ -41,7 +46,6 @@ if TYPE_CHECKING:
     from postroom.base.finding import Finding
     from postroom.base.problem import Problem
 
-    from .replies import SQLiteReplies
 
 PURGE_BATCH_SIZE = 5000  # publishers get the write lock between batches
 
@@ -70,10 +74,6 @@ class SQLiteBroker(TableBroker):
         self.controls = SQLiteControls(self._rows, self._writing)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
-        from postroom.brokers.tables.session import TableSession
-
-        from .session_thread import SQLiteThread
-
         return TableSession(loop, listener, SQLiteBroker(self.url), partial(SQLiteThread, self.path, name, loop))
 
     def newest(self, stream: str) -> Entry:
@@ -106,18 +106,12 @@ class SQLiteBroker(TableBroker):
             connection.execute("DELETE FROM streams WHERE stream = ?", (stream,))
 
     def history_tables(self) -> SegmentTables:
-        from .history import SQLiteSegments
-
         return SQLiteSegments(self.path, of_broker=True)
 
     def diagnose(self, declared: Sequence[str] = ()) -> Generator[Finding, None, bool]:
-        from . import diagnose
-
         return (yield from diagnose.file(Path(self.path)))
 
     def hazards(self) -> list[Problem]:
-        from . import diagnose
-
         self._rows("SELECT 1 FROM queues LIMIT 1")  # Raises for an unreadable file, which is no write problem.
         return diagnose.hazards(self._handle)
 
@@ -148,8 +142,6 @@ class SQLiteBroker(TableBroker):
             rows = self._rows(sql.HOLDERS, question.queue, question.event)
         else:
             rows = self._rows(_ALL_SOCKETS)
-        from . import questions  # a process that only publishes asks nobody
-
         questions.ask(self.path, {socket for (socket,) in rows}, question, seconds, take)
 
     def declare(self, queue: str, keys: bool = False) -> None:
@@ -270,8 +262,6 @@ class SQLiteBroker(TableBroker):
         wake.notify(self.path, sockets, number or wake.ANYTHING, events)
 
     def _replies(self) -> SQLiteReplies:
-        from .replies import SQLiteReplies
-
         return SQLiteReplies(self.path)
 
     def _release_dead_sessions(self) -> None:

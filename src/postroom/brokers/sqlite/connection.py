@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
+lazy import ctypes
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import ServiceThread, gate, new_lock, sleep
@@ -208,8 +209,6 @@ class Handle:
     def abandon(self) -> None:
         """Leaks a connection that a thread of the parent was using at the fork, so that it is never closed here.
         Records whether it was in a transaction, and closes this process's copy of the locks."""
-        import ctypes
-
         with suppress(sqlite3.ProgrammingError):  # the parent's thread had just closed it
             if self._index is not None and self._connection is not None and self._connection.in_transaction:
                 self._index.has_inherited_transaction = True

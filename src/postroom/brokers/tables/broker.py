@@ -31,11 +31,13 @@ from postroom.errors import BrokerError, PublishUnknown
 from .columns import message
 from .controls import TableControls
 from .publish import TablePublisher
+lazy from .requests import TableRequests
+lazy from .watch import own
 
 if TYPE_CHECKING:
     from concurrent.futures import Future  # a process that only publishes does not need these
 
-    from .requests import Replies, TableRequests
+    from .requests import Replies
 
 REQUEUE_BATCH_SIZE = 50
 MOVE_BATCH_SIZE = 500
@@ -184,9 +186,6 @@ class TableBroker(Broker):
             raise PublishUnknown(text, [change.id for change in messages]) from error
 
     def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
-        from .requests import TableRequests
-        from .watch import own
-
         requests = own(self._requests, lambda: TableRequests(self._publisher.publish, self._replies(), self.url))
         requests.request(queue, message, timeout, reply)
 

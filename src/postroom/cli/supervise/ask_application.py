@@ -7,6 +7,7 @@ import signal
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
+lazy import asyncio
 
 from msgspec import Struct
 
@@ -39,8 +40,6 @@ class Application(Struct):
 async def ask(app: str) -> Application:
     """Imports the application in a child process and returns its description. Raises DeclarationError if the import
     kills that process, or takes longer than a minute."""
-    import asyncio  # the process that answers does not need it
-
     with closing(ApplicationProcess[Application](__name__, Application)) as process:
         try:
             return await asyncio.to_thread(process.call, Start(app, {}, sys.path, foreground=False), TIMEOUT)

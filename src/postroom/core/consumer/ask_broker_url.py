@@ -9,6 +9,8 @@ from typing import Final
 from postroom.base.settings import describe_app
 from postroom.core.executor.protocol import Start
 from postroom.errors import PostroomError
+lazy from postroom.core.executor.executor import load
+lazy from postroom.core.runtime.runtime import settings
 
 from .application_process import ApplicationProcess, NoAnswer, serve
 
@@ -51,9 +53,6 @@ def ask_broker_url(start: Start, *, quiet: bool = False) -> str:
 
 def _read_broker_url(start: Start) -> str:
     """Imports the application and returns its broker URL. Runs in the short-lived process."""
-    from postroom.core.executor.executor import load
-    from postroom.core.runtime.runtime import settings
-
     load(start)
     return settings().broker
 

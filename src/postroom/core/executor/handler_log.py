@@ -11,6 +11,7 @@ from datetime import UTC, datetime, tzinfo
 from functools import lru_cache, wraps
 from pathlib import Path
 from typing import Any
+lazy from zoneinfo import ZoneInfo
 
 from postroom.base.formatting import with_name
 from postroom.base.system.libraries import is_library
@@ -186,8 +187,6 @@ def _log_thread_exception(ended: threading.ExceptHookArgs) -> None:
 @lru_cache(maxsize=1)
 def _timezone(name: str) -> tzinfo | None:
     """Returns the time zone that TZ names, or the system's if ``name`` is empty. None if Python cannot load it."""
-    from zoneinfo import ZoneInfo  # many executors never log
-
     try:
         if name:
             return ZoneInfo(name)

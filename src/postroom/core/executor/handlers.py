@@ -16,6 +16,7 @@ from postroom.base.wire import event
 from postroom.core.history.attempt import storable
 from postroom.core.queues import registry
 from postroom.core.runtime.handler_loop import current_loop
+lazy from postroom.core.relay.until_empty import drain_outboxes
 
 from . import thread_safety
 from .database_server import count_connections
@@ -49,6 +50,7 @@ from .runner import QueueRunner
 from .scoreboard import Scoreboard
 from .slot import Slot
 from .threads import QueueThreads, ThreadPool
+lazy from . import async_handlers
 
 if TYPE_CHECKING:
     from .async_handlers import HandlerTasks, Slots
@@ -96,8 +98,6 @@ class Handlers:
             report = OutcomeReport(runner, scoreboard, send, self._waiting, measures_memory=recycles)
             self._reports[runner.name] = report
             if runner.kind.is_async:
-                from . import async_handlers
-
                 loop = current_loop.get().loop
                 self._async_slots = self._async_slots or async_handlers.Slots(scoreboard, loop)
                 self._queues[runner.name] = async_handlers.HandlerTasks(report, self._async_slots, loop)
@@ -251,8 +251,6 @@ class Handlers:
             self._housekeeping.clean_up(lambda: self._send(CleanedUp()))
 
     def _drain_outboxes(self, queues: list[str]) -> None:
-        from postroom.core.relay.until_empty import drain_outboxes  # most executors do not need it
-
         self._housekeeping.wait_for_stray_calls()
         self._send(OutboxesDrained(drain_outboxes(queues)))
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import in_background
@@ -20,10 +20,10 @@ from postroom.base.system.windows import register_at_fork
 from postroom.core.runtime.extension import Chore, Extension
 from postroom.core.runtime.runtime import current, new_broker, settings
 from postroom.errors import PostroomError
-
-if TYPE_CHECKING:
-    from postroom.core.relay.drain import Attempts
-    from postroom.core.relay.stray_calls import StrayCalls
+lazy from postroom.core.relay.drain import Attempts
+lazy from postroom.core.relay.leftovers import forward_leftovers, leave
+lazy from postroom.core.relay.sources import sources
+lazy from postroom.core.relay.stray_calls import StrayCalls
 
 log = logging.getLogger("postroom")
 
@@ -135,10 +135,6 @@ class Housekeeping:
             self._failing.discard(name)
 
     def _forward(self) -> None:
-        from postroom.core.relay.drain import Attempts  # most executors do not need these
-        from postroom.core.relay.leftovers import forward_leftovers
-        from postroom.core.relay.sources import sources
-
         self._attempts = self._attempts or Attempts()
         for source in sources():
             chore = partial(forward_leftovers, source, self._relay, self._attempts)
@@ -150,15 +146,10 @@ class Housekeeping:
             self._start(STRAY_CALLS, self._forward_stray_calls)
 
     def _forward_stray_calls(self) -> None:
-        from postroom.core.relay.stray_calls import StrayCalls  # most executors do not need it
-
         self._stray_calls = self._stray_calls or StrayCalls()
         self._run_without_rests(self._stray_calls.forward)
 
     def _leave(self) -> None:
-        from postroom.core.relay.leftovers import leave
-        from postroom.core.relay.sources import sources
-
         for source in sources():
             if source.used:
                 leave(source, self._relay)

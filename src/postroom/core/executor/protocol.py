@@ -36,6 +36,8 @@ from postroom.core.history.details import DetailRule
 from postroom.core.queues.options import HandlerKind, HandlerOptions
 from postroom.core.runtime.extension import QueuePolicy
 
+lazy from .lifeline import exit_with_children
+
 # Windows has neither signal. It runs no executor, but the system checks and the dashboard import this module.
 SOFT_LIMIT = 0 if IS_WINDOWS else signal.SIGURG
 """The signal that makes an executor raise TimeLimitReached or EventCancelled in a handler. It is not SIGALRM, because
@@ -511,8 +513,6 @@ class Frames:
 def sender(sock: socket.socket) -> Callable[..., None]:
     """Returns a thread-safe function that sends messages to the consumer, and blocks if the consumer reads slowly.
     It exits the process if the consumer is gone, or if it is called in a child that the application has forked."""
-    from .lifeline import exit_with_children  # Only an executor needs it.
-
     lock = threading.Lock()
     pid = os.getpid()
 

@@ -11,6 +11,7 @@ from functools import partial
 from threading import Event
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NoReturn
+lazy import asyncio
 
 from postroom.base.masking import job_secrets
 from postroom.base.policy.retry_rule import RetryRule, deciding_error
@@ -38,6 +39,7 @@ from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import broker, current, settings
 from postroom.errors import PostroomError, StepFailed, Unsupported
+lazy from postroom.core.relay.stray_calls import readdressed
 
 from .decoding import check_cost, decode
 from .failure import Expired, Uncosted, failure
@@ -174,8 +176,6 @@ class QueueRunner:
 
     async def deliver_result_async(self, attempt: Attempt, returned: Any) -> bytes | None:
         """Does what ``deliver_result`` does, without blocking the event loop."""
-        import asyncio
-
         if attempt.result_deferred:
             return None
         headers = attempt.messages[0].headers
@@ -276,8 +276,6 @@ class QueueRunner:
 
     async def open_async(self, item: Item) -> Any:
         """Does what ``open`` does, without blocking the event loop, for an event for which it ``may_block``."""
-        import asyncio
-
         if not self.policy.decodes_on_loop:
             job_secrets.share_with_copies()
             return await asyncio.to_thread(self.open, item)
@@ -313,8 +311,6 @@ class QueueRunner:
 
     def _forward_if_moved(self, item: Item) -> None:
         """Forwards the call of a job that has left this shared queue, and then raises Republished."""
-        from postroom.core.relay.stray_calls import readdressed  # most executors do not need it
-
         successor = find_successor(self.name, item.headers)
         if successor is None:
             return

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
+lazy import tempfile
 
 PLACES = 1 << 15
 """How many events have a place on the scoreboard. Place 0 stands for no event."""
@@ -262,8 +263,6 @@ def new_scoreboard_file() -> int:
     """Returns a file descriptor of anonymous memory, which is freed when the last process has closed it."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("postroom-scoreboard")
-    import tempfile  # only some systems need it
-
     fd, path = tempfile.mkstemp(prefix="postroom-scoreboard-")
     os.unlink(path)  # noqa: PTH108
     return fd

@@ -28,6 +28,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
 from postroom.core.runtime.runtime import current, new_broker
 from postroom.errors import BrokerError
+lazy from postroom.brokers.sqlite.history import SQLiteSegments
 
 from . import packing
 from .attempt import Gap, RecordedAttempt, deciding, storable
@@ -423,8 +424,6 @@ def admit_unrecorded(broker: Broker, timeout: float) -> None:
 
 def _tables_of(broker: Broker, url: str | None) -> SegmentTables:
     if url is not None and url.startswith("sqlite:"):
-        from postroom.brokers.sqlite.history import SQLiteSegments
-
         return SQLiteSegments(url.removeprefix("sqlite:///"), of_broker=False)
     if url is not None and url != HISTORY_OFF:
         broker = new_broker(url, current_url=lambda: url)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Final
 from weakref import WeakKeyDictionary
+lazy import asyncio
 
 from postroom.base.databases.connections import IDLE, is_in_transaction
 
@@ -124,8 +125,6 @@ def _listen_once(target: Any, name: str, listener: Callable[..., None]) -> None:
 def _watch(connection: Any, is_open: Callable[[], bool], wakes: _Wakes) -> None:
     """Polls ``is_open`` on the event loop, less often with time, and calls the ``wakes`` when the transaction has
     ended or after ``WATCH_TIMEOUT``. It sends nothing to the database."""
-    import asyncio
-
     key = id(connection)
     loop = asyncio.get_running_loop()
     began = time.monotonic()

@@ -27,6 +27,7 @@ from postroom.errors import OutboxError, PostroomError
 
 from .after_commit import wake_after_commit
 from .rows import Transaction, insert
+lazy from .async_adapter import lend, lend_from_greenlet
 
 _AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
@@ -78,8 +79,6 @@ def join_transaction[T](connection: Any, act: Callable[[Transaction], T]) -> T:
     transaction = _sqlalchemy_transaction(connection)
     if transaction is not None and transaction.is_async:
         # This is inside ``run_sync`` or an event of SQLAlchemy, on the thread of the event loop.
-        from .async_adapter import lend_from_greenlet  # it imports asyncio
-
         run_async = transaction.core.connection.dbapi_connection.run_async
         with _writing(transaction):
             return lend_from_greenlet(
@@ -124,8 +123,6 @@ def is_async(connection: Any) -> bool:
 
 
 async def _lend[T](transaction: Transaction, execute: _AsyncExecute, act: Callable[[Transaction], T]) -> T:
-    from .async_adapter import lend  # it imports asyncio
-
     with _writing(transaction):
         return await lend(execute, partial(_call_with_execute, act, transaction))
 

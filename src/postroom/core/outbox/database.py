@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from functools import cache
 from pathlib import Path
 from typing import Any, Self
+lazy import fcntl
 
 from msgspec import Struct
 
@@ -499,8 +500,6 @@ def _open(database: str) -> int:
 
 
 def _lock_byte(file: int, offset: int, wait: bool) -> bool:
-    import fcntl  # Windows lacks it, and web processes import this module there too
-
     while True:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB), 1, offset)
@@ -517,8 +516,6 @@ def _lock_byte(file: int, offset: int, wait: bool) -> bool:
 
 
 def _release(file: int, offset: int) -> None:
-    import fcntl
-
     fcntl.lockf(file, fcntl.LOCK_UN, 1, offset)
 
 

@@ -27,6 +27,9 @@ from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
 from postroom.core.runtime.tenant import current_tenant
 from postroom.errors import BrokerError
+lazy from postroom.core.outbox.connection import join_transaction
+lazy from postroom.core.outbox.rows import insert_cancellation
+lazy from postroom.core.queues.deleted_events import cancel_now, extension_names
 
 from .caller_transaction import joins_at_call
 from .cancelled_ids import remember_cancelled
@@ -108,8 +111,6 @@ async def acancel_event(
 
 def cancel(request: CancelRequest) -> CancelOutcome:
     """Cancels an event, with whatever its extensions do for that."""
-    from postroom.core.queues.deleted_events import extension_names  # a process that only publishes does not need it
-
     proceed: Callable[[], CancelOutcome] = partial(_delete, request)
     for extension in reversed(current().extensions.select(Extension.cancel, extension_names(request.queue))):
         proceed = partial(extension.cancel, request, proceed)
@@ -117,15 +118,10 @@ def cancel(request: CancelRequest) -> CancelOutcome:
 
 
 def _delete(request: CancelRequest) -> CancelOutcome:
-    from postroom.core.queues.deleted_events import cancel_now
-
     queue = request.queue
     event_id = request.event_id
     running = request.running
     if request.connection is not None:
-        from postroom.core.outbox.connection import join_transaction  # only programs with an outbox need this
-        from postroom.core.outbox.rows import insert_cancellation
-
         now = time_of_day.distinct_now()
         insert = partial(insert_cancellation, queue=queue, event_id=event_id, running=running, requested_at=now)
         join_transaction(request.connection, insert)

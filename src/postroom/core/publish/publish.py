@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any
+lazy import asyncio
 
 from postroom.base.system.durations import Duration
 from postroom.base.system.threads import is_service_thread, refuse_on_a_loop, start
@@ -23,6 +24,7 @@ from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import BrokerError, PostroomError, PublishUnknown, Unsupported
 lazy from postroom.brokers.base import Broker
+lazy from postroom.core.outbox.connection import ajoin, is_async, write
 lazy from postroom.core.queues.deleted_events import cancel_former_job
 
 from .caller_transaction import joins_at_call
@@ -238,8 +240,6 @@ def refuse_async(name: str, twin: str, connection: Any) -> None:
         if database is None or not database.can_wait():
             refuse_on_a_loop(name, twin)
         return
-    from postroom.core.outbox.connection import is_async  # Only programs with an outbox need this.
-
     if is_async(connection):
         raise PostroomError(
             f"{name} cannot use this {type(connection).__name__}, which is async: await {twin} instead"
@@ -304,11 +304,7 @@ async def in_thread[T](act: Callable[[Any], T], connection: Any, outbox: bool = 
     """Calls the blocking ``act`` on another thread, and returns its result. ``act`` receives what it must pass on as
     ``connection``. It joins that connection's transaction, or else the calling task's unless ``outbox`` is false."""
     if connection is not None:
-        from postroom.core.outbox.connection import ajoin
-
         return await ajoin(connection, act)
-    import asyncio
-
     call = partial(act, None)
     database = current().database
     if outbox and database is not None:
@@ -349,8 +345,6 @@ def _send_messages(
     if connection is not None:
         if using is not None or not outbox:
             raise PostroomError("connection= writes to the outbox of that connection: leave out using= and outbox=")
-        from postroom.core.outbox.connection import write  # Only programs with an outbox need this.
-
         surrounded(queue, messages, partial(write, connection, queue, messages, delay))
     elif outbox and (database := current().configuration.database) is not None:
         database.publish(queue, messages, delay, using)

@@ -2,7 +2,9 @@
 
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
+lazy from concurrent.futures import Future
 
 from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
 from postroom.base.system.threads import ServiceThread, gate, is_service_thread, refuse_on_a_loop
@@ -14,13 +16,10 @@ from postroom.core.queues.queue import Queue
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.tenant import with_callers_context
 from postroom.errors import NoReply, PostroomError
+lazy from postroom.core.runtime.handler_loop import awaited_here
 
 from .messages import PublishOptions, message_of
 from .publish import surrounded
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future  # only requests need it
-
 
 MAX_REQUEST_TIMEOUT = 86400.0
 
@@ -50,8 +49,6 @@ def queue_json_request[P](
     name, message, timeout = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     # The broker comes first: a signal handler that publishes during the next import could not import it.
     current().broker_for([message])
-    from concurrent.futures import Future
-
     deadline = time.monotonic() + timeout
     reply: Future[Reply] = Future()
     outcome: list[Reply | BaseException] = []
@@ -88,11 +85,6 @@ async def aqueue_json_request[P](
 ) -> Any:
     """Works like ``queue_json_request``, from async code. It occupies no thread while it waits. Cancel it to stop
     waiting."""
-    import asyncio
-    from concurrent.futures import Future
-
-    from postroom.core.runtime.handler_loop import awaited_here
-
     name, message, timeout = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     reply: Future[Reply] = Future()
     outcome: Reply | None = None

@@ -4,6 +4,7 @@ import sys
 
 from postroom.core.runtime.database import UncommittedPublish
 from postroom.core.runtime.runtime import current
+lazy from postroom.core.outbox.connection import uncommitted_in_sqlalchemy
 
 
 def uncommitted(event_id: str) -> UncommittedPublish | None:
@@ -12,7 +13,5 @@ def uncommitted(event_id: str) -> UncommittedPublish | None:
     database = current().database
     publish = None if database is None else database.uncommitted(event_id)
     if publish is None and "sqlalchemy" in sys.modules:
-        from postroom.core.outbox.connection import uncommitted_in_sqlalchemy  # only an outbox needs this
-
         return uncommitted_in_sqlalchemy(event_id)
     return publish

@@ -4,6 +4,7 @@ import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from typing import Any
+lazy import asyncio
 
 from postroom.errors import PostroomError
 
@@ -14,8 +15,6 @@ State = dict[str, Any]
 async def run(app: Any) -> AsyncIterator[State]:
     """Starts the application, yields its state, and shuts it down. Raises what the application raises. If it ends
     before its shutdown, the calling task is cancelled."""
-    import asyncio
-
     state: State = {}
     scope = {"type": "lifespan", "asgi": {"version": "3.0", "spec_version": "2.0"}, "state": state}
     to_app: asyncio.Queue[dict[str, Any]] = asyncio.Queue()

@@ -16,6 +16,7 @@ from postroom.core.runtime.event_context import await_in_event_context
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+lazy from postroom.core.runtime.handler_loop import current_loop
 
 from .generators import is_a, name_of
 
@@ -121,8 +122,4 @@ class _BurialListener(Extension):
             )
         )
         if inspect.isawaitable(result):
-            from postroom.core.runtime.handler_loop import (
-                current_loop,  # a process that only publishes does not need it
-            )
-
             current_loop.get().call(lambda: await_in_event_context(result))

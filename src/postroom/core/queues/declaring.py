@@ -15,6 +15,7 @@ from msgspec import Struct
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+lazy from postroom.base.text.guesses import caveat, equivalent_option, option_hint, spelling_of_option
 
 from .option_table import OPTIONS, Api
 
@@ -131,13 +132,6 @@ def declares[F: Callable[..., Any]](what: Api) -> Callable[[F], F]:
 def _hint(api: Api, option: str, value: object) -> str | None:
     """Returns advice to append to the error for an option that the declaring function ``api`` lacks, or None if
     nothing is known about the option."""
-    from postroom.base.text.guesses import (  # for mistakes only
-        caveat,
-        equivalent_option,
-        option_hint,
-        spelling_of_option,
-    )
-
     definition = OPTIONS.get(option)
     if definition is not None and api in definition.refusals:
         return f": {definition.refusals[api]}"

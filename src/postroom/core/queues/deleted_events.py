@@ -5,6 +5,7 @@ import os
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
+lazy import socket
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -14,6 +15,13 @@ from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.event_context import call_on_ended
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
+lazy from postroom.brokers.questions import ANSWER_TIMEOUT
+lazy from postroom.core.history.attempt import RecordedAttempt, storable, storable_tenant
+lazy from postroom.core.history.details import OTHER_EVENTS
+lazy from postroom.core.history.recorder import set_details
+lazy from postroom.core.history.store import store_of
+
+lazy from .detail_rules import detail_rules_of
 
 if TYPE_CHECKING:
     from postroom.brokers.base import Broker
@@ -110,8 +118,6 @@ def _cancel(
 def report_if_deleted(broker: Broker, queue: str, event_id: str, running: bool) -> None:
     """Reports an event whose cancellation a transaction has written into the broker, after that transaction has
     ended. It may have been rolled back, or the event may have started before the commit."""
-    from postroom.brokers.questions import ANSWER_TIMEOUT  # it is loaded with the broker
-
     try:
         if broker.find(queue, event_id) is not None:
             return
@@ -170,15 +176,6 @@ def _unread(event_id: str) -> Message:
 
 
 def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str, *, is_erasure: bool) -> None:
-    import socket  # a process that only publishes does not need these
-
-    from postroom.core.history.attempt import RecordedAttempt, storable, storable_tenant
-    from postroom.core.history.details import OTHER_EVENTS
-    from postroom.core.history.recorder import set_details
-    from postroom.core.history.store import store_of
-
-    from .detail_rules import detail_rules_of
-
     assignment = None if is_erasure else registry.find_assignment(queue)
     rules = {} if assignment is None else detail_rules_of(assignment)
     now = time.time()

@@ -6,10 +6,12 @@ import inspect
 from collections.abc import Iterable
 from types import ModuleType
 from typing import Any, Final
+lazy import ast
 
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
+lazy from postroom.base.system.submodules import find_submodules, import_submodule
 
 JOB_MODULES: Final = ("jobs", "tasks", "queue_processors", "worker.queue_processors")
 """Where a package may have its jobs, besides ``workers``. The last two are Zulip's."""
@@ -45,8 +47,6 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
     if target and calls_factory and (module, target) not in _created:
         _created[module, target] = _application(module, target)
     if hasattr(module, "__path__"):
-        from postroom.base.system.submodules import import_submodule  # late: a publisher may never get here
-
         for submodule in ("queues", "workers"):
             import_submodule(name, submodule)
         for job_module in job_modules([name]):
@@ -89,8 +89,6 @@ def _application(module: ModuleType, target: str) -> object:
 
 
 def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
-    import ast
-
     try:
         parsed: Any = ast.parse(call, mode="eval").body
         keywords = {node.arg: ast.literal_eval(node.value) for node in parsed.keywords}
@@ -101,8 +99,6 @@ def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
 
 def job_modules(packages: Iterable[str]) -> list[str]:
     """Returns the ``JOB_MODULES`` that these imported packages have, and the modules below them."""
-    from postroom.base.system.submodules import find_submodules  # late: a publisher may never get here
-
     return [module for package in packages for name in JOB_MODULES for module in find_submodules(package, name)]
 
 

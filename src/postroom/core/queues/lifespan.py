@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, overload
+lazy import asyncio
 
 from postroom.base.system.annotations import signature
 from postroom.base.system.durations import DURATION_FORMS, Duration, in_seconds
@@ -75,8 +76,6 @@ class Lifespan[T]:
         run = object()
         loop = None
         if self.is_async:
-            import asyncio
-
             loop = asyncio._get_running_loop()
         self._runs[run] = state, loop
         try:

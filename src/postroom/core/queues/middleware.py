@@ -21,6 +21,7 @@ from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+lazy from postroom.core.runtime.handler_loop import OnLoop
 
 from .generators import is_a, managers_of, name_of
 
@@ -106,8 +107,6 @@ class _AsyncConsumeMiddleware(ConsumeMiddleware):
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the handler inside the async generator. If that swallows an exception, the attempt still fails. A
         synchronous handler stays on its thread, and sees the context variables that the generator has set."""
-        from postroom.core.runtime.handler_loop import OnLoop  # a process that only publishes does not need it
-
         enter = self._enter
 
         def surrounded(attempt: Attempt) -> Any:

@@ -8,6 +8,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
+lazy import logging
 
 from postroom.base.policy.rates import RATE_EXAMPLES, parse_rate
 from postroom.base.policy.retry import Backoff
@@ -28,8 +29,6 @@ Parser = Callable[[str, Any], Any]
 
 def warn(text: str) -> None:
     """Logs a warning about a declaration that loads nevertheless."""
-    import logging  # Every command imports this module, and must start fast.
-
     logging.getLogger("postroom").warning("%s", text)
 
 

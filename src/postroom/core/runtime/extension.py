@@ -21,6 +21,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
+lazy import asyncio
 
 from msgspec import Struct
 
@@ -275,8 +276,6 @@ class Extension:
     async def admit_async(self, queue: str, message: Message) -> None:
         """Calls ``admit`` on a thread, for a queue with ``decodes_on_loop``. Override it beside ``admit`` if the
         usual case needs no thread."""
-        import asyncio
-
         await asyncio.to_thread(self.admit, queue, message)
 
     def on_result(self, attempt: Attempt, result: Any) -> None:
@@ -285,8 +284,6 @@ class Extension:
     async def on_result_async(self, attempt: Attempt, result: Any) -> None:
         """Calls ``on_result`` on a thread, for an async handler. Override it beside ``on_result`` if the usual case
         needs no thread."""
-        import asyncio
-
         await asyncio.to_thread(self.on_result, attempt, result)
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:

@@ -5,14 +5,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import asyncio
 
 from postroom.base.system.threads import gate
 from postroom.errors import PostroomError
 
-if TYPE_CHECKING:
-    import asyncio
-
+lazy from .loop_threads import LoopThreads
 
 WAKE_INTERVAL: Final = 0.05
 """Seconds after which a waiting thread wakes up, because a time limit can interrupt it only then."""
@@ -26,8 +25,6 @@ awaiting: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("postroom_aw
 @contextmanager
 def awaited_here() -> Iterator[None]:
     """Sets ``awaiting`` to the running loop, for the threads that the block starts."""
-    import asyncio
-
     token = awaiting.set(asyncio.get_running_loop())
     try:
         yield
@@ -49,10 +46,6 @@ class HandlerLoop:
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is None:
-            import asyncio  # a process with only synchronous handlers does not need it
-
-            from .loop_threads import LoopThreads
-
             with self._lock:
                 if self._loop is None:
                     loop = asyncio.new_event_loop()
@@ -79,8 +72,6 @@ class HandlerLoop:
     def begin[T](self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> Future[T]:
         """Schedules a task on the loop that awaits ``function()`` in ``context``, and returns the future of its
         result."""
-        import asyncio
-
         future: Future[T] = Future()
 
         async def run() -> tuple[Any, BaseException | None]:
@@ -132,8 +123,6 @@ class HandlerLoop:
 def await_on_loop[T](awaitable: Awaitable[T]) -> T:
     """Awaits something on the handlers' loop, from a synchronous handler. If the wait is interrupted, as by a time
     limit, the task is cancelled first."""
-    import asyncio
-
     loop = current_loop.get()
     tasks: list[asyncio.Task[Any] | None] = []
 
@@ -183,8 +172,6 @@ class OnLoop[T]:
         self._result(self.ended)
 
     async def _hold(self) -> None:
-        import asyncio
-
         if self._left.cancelled():
             raise asyncio.CancelledError
         self._task = asyncio.current_task()

@@ -29,6 +29,7 @@ from .lazy_imports import LazyImports
 from .registry import Registry
 from .variables import refuse_misspelled
 from .workers import Workers
+lazy from .former_files import refuse_if_in_use
 
 if TYPE_CHECKING:
     from postroom.brokers.base import Broker
@@ -130,8 +131,6 @@ class Runtime:
         self.configuration.refuse_test()
         self.configuration.check_broker()
         for file in self.configuration.former_files() if self.checks_former_files else ():
-            from .former_files import refuse_if_in_use  # few applications have one
-
             refuse_if_in_use(file, self.registry.queues, settings.shown("broker"))
 
     def check_outbox(self) -> None:

@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Callable
 from typing import Final
+lazy import resource
 
 from postroom.base.exception_groups import sole_cause
 from postroom.base.signals import Signal
@@ -61,7 +62,5 @@ def remaining_delay() -> float:
 
 
 def _read_child_usage() -> int:
-    import resource  # Windows lacks it.
-
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_minflt + usage.ru_nvcsw

@@ -6,6 +6,7 @@ from typing import Final
 
 from postroom.base.settings import SETTINGS, Settings
 from postroom.errors import SettingsError, did_you_mean
+lazy from postroom.base.text.guesses import VARIABLES
 
 _VARIABLES: Final = {f"POSTROOM_{name.upper()}": name for name in SETTINGS if name != "programs"}
 _OTHER_VARIABLES: Final = re.compile(
@@ -41,8 +42,6 @@ def describe_unknown(variable: str) -> str:
 
 def _intended(variable: str) -> str | None:
     """Returns the variable that an unknown one was probably meant to be."""
-    from postroom.base.text.guesses import VARIABLES  # for mistakes only
-
     if variable in VARIABLES:
         return VARIABLES[variable]
     name = re.sub(r"_(URL|URI|FILE)$", "", variable.upper())

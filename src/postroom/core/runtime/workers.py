@@ -1,6 +1,7 @@
 """Who runs the jobs, as seen by code that enqueues them or waits for them."""
 
 from collections.abc import Callable
+lazy import asyncio
 
 from postroom.base.settings import HistoryOptions
 
@@ -51,6 +52,4 @@ class Workers:
 
     async def call_in_thread[T](self, act: Callable[[], T]) -> T:
         """Calls a blocking function on a thread where it may call ``catch_up``."""
-        import asyncio
-
         return await asyncio.to_thread(act)

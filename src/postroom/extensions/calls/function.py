@@ -8,9 +8,11 @@ from contextvars import copy_context
 from functools import cached_property, partial
 from types import FrameType
 from typing import Any, Final
+lazy import asyncio
 
 from postroom.base.system.annotations import signature
 from postroom.extend import await_in_event_context, await_on_loop
+lazy from postroom.extend import OffloadScope
 
 MAX_DECORATORS: Final = 100
 """Bounds the search for a wrapped function, because closures may refer to each other in a cycle."""
@@ -75,8 +77,6 @@ class DeclaredFunction:
 
 
 async def _await_for_handler[T](awaitable: Awaitable[T]) -> T:
-    from postroom.extend import OffloadScope  # A web process does not need it.
-
     async with OffloadScope():
         return await await_in_event_context(awaitable)
 
@@ -124,7 +124,6 @@ def _wraps(wrapper: object, function: object) -> bool:
 
 async def _in_thread(call: Callable[[], Any]) -> Any:
     """Returns ``call()``, which runs on a thread. The task gets the context variables that it has set."""
-    import asyncio
 
     def call_and_copy() -> tuple[Any, Any]:
         return call(), copy_context()

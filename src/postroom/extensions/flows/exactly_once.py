@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any
+lazy import asyncio
 
 from postroom.base.system.threads import new_lock
 from postroom.base.wire.step_key import StepKey
@@ -67,8 +68,6 @@ async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[
     """Calls ``run(act)`` on a thread, and returns its result. If the task is cancelled, the transaction is rolled
     back, or awaited if it has begun to commit. Otherwise it could commit after the step has been reported as
     failed."""
-    import asyncio
-
     decided = new_lock()  # The transaction commits only if the thread takes this before the cancelled task does.
     ended = threading.Event()
 

@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
+lazy import asyncio
 
 from postroom.base.exception_groups import members_of
 from postroom.base.masking import job_secrets
@@ -46,8 +47,6 @@ async def run_async_flow(
     definition: Definition, function: Callable[[AsyncRun, Any], Awaitable[Any]], payload: Any
 ) -> Any:
     """Does what ``run_flow`` does, for an async function."""
-    import asyncio
-
     job_secrets.share_with_copies()  # Steps run in tasks and on threads.
     attempt, returned, error = current_attempt(), None, None
     try:

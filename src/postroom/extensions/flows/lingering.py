@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from typing import Final
+lazy import asyncio
 
 from postroom.extend import Attempt
 from postroom.extensions.results.results import ResultRow
@@ -103,8 +104,6 @@ def complete[T](operation: Operation[T]) -> T:
 
 async def complete_async[T](operation: Operation[T]) -> T:
     """Does what ``complete`` does. It sleeps without a thread, which the awaited step may need."""
-    import asyncio
-
     while not isinstance(outcome := await call_in_thread(lambda: _advance(operation)), tuple):
         await asyncio.sleep(outcome)
     return outcome[0]

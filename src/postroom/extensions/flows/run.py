@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, NoReturn, Protocol, Self, overload
+lazy import asyncio
 
 from postroom.base.signals import Retry
 from postroom.base.system.durations import Duration, in_seconds
@@ -291,8 +292,6 @@ class AsyncRun(_Operations):
     async def _refuse_overlap(self) -> None:
         """Lets the tasks that were created together with this one start, so that steps under ``asyncio.gather`` are
         refused before the first has any effect."""
-        import asyncio
-
         if asyncio.current_task() is not self._execution.task:
             await asyncio.sleep(0)
             self._execution.check_not_left()
@@ -345,8 +344,6 @@ class AsyncRun(_Operations):
     async def _finish(self, step: Step, result: tuple[bytes, str]) -> None:
         """Checkpoints a step's result, even if a timeout of the flow's own cancels the task meanwhile. There is then
         no step to fail, so it raises Retry, which replays the flow without using up an attempt."""
-        import asyncio
-
         execution = self._execution
         attempt = current_attempt()
         was_cancelled = False

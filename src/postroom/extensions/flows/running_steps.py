@@ -9,6 +9,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from typing import Final
+lazy import logging
 
 import msgspec
 
@@ -45,8 +46,6 @@ def wait_for_items(store: FlowStore, flow: str, step: str, queues: Collection[st
     if has_children or any(_may_run(report, prefix, waited) for report in _reports(store, queues)):
         delay = min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL)
         raise Retry(f"the flow is cancelled, and compensates when step {step!r} has ended", after=delay)
-    import logging  # A command's --help imports this module.
-
     logging.getLogger("postroom").info(
         "%s %s is cancelled at step %r, whose unstarted items are discarded", store.queue, flow, step
     )

@@ -4,6 +4,7 @@ import time
 from contextlib import closing
 from functools import partial
 from typing import Any, Final
+lazy import asyncio
 
 import msgspec
 
@@ -113,8 +114,6 @@ async def anotify_flow(
     connection: Any = None,
 ) -> None:
     """Works like ``notify_flow``, from async code. It takes the connections of ``aenqueue``."""
-    import asyncio
-
     route = signals_of(queue)
     notification = new_notification(queue, flow_id, name, value, notification_id)
     options = PublishOptions(outbox=outbox, connection=connection)

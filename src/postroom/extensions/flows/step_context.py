@@ -7,6 +7,8 @@ from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
+lazy import asyncio
+lazy from concurrent.futures import Future
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system.contexts import uninherited
@@ -16,15 +18,14 @@ from postroom.base.system.threads import call_into_future, call_with_timeout, ne
 from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
 from postroom.extend import Attempt, StatementScope, current, running
+lazy from postroom.base.system.idle_threads import ShrinkingThreadPool
+lazy from postroom.extend import OffloadScope
 
 from .corrections import note_used_key
 from .functions import is_async
 
 if TYPE_CHECKING:
-    import asyncio
     from concurrent.futures import Executor
-
-    from postroom.extend import OffloadScope
 
 
 MAX_THREADS: Final = 1000
@@ -102,8 +103,6 @@ def unless_cut_short[T](act: Callable[[], T]) -> T:
 
 async def call_in_thread[T](act: Callable[[], T]) -> T:
     """Calls a function that blocks, on a thread where it may use the application's database."""
-    import asyncio
-
     timeouts: list[TimeoutError] = []
 
     def call() -> T:
@@ -134,9 +133,6 @@ async def call_function(act: partial[Any]) -> Any:
 async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
     """Calls ``act`` on a thread and waits for its end, unless the consumer interrupts the attempt. Returns whether
     something else, such as ``asyncio.timeout``, has cancelled the task meanwhile."""
-    import asyncio
-    from concurrent.futures import Future
-
     outcome: Future[None] = Future()
     begun, was_cancelled = new_lock(), False
 
@@ -159,8 +155,6 @@ async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
 def _threads(pid: int) -> Executor:
     """Returns the thread pool for the steps of the process ``pid``. The loop's own executor has too few threads for
     flows that wait for one commit."""
-    from postroom.base.system.idle_threads import ShrinkingThreadPool
-
     return ShrinkingThreadPool("postroom-step", MAX_THREADS)
 
 
@@ -171,10 +165,6 @@ async def call_step[T](
     A cancellation of the task ends the step's threads, subprocesses and database statements, so that neither its
     retry nor the compensation overtakes them. Unless its event is cancelled, it then becomes an ordinary failure of
     the step, which counts towards its ``max_attempts``."""
-    import asyncio
-
-    from postroom.extend import OffloadScope  # A web process does not need it.
-
     if not current().workers.limits_steps:
         limit = None
     token, database = _key.set(key), current().database
@@ -202,7 +192,6 @@ async def _within[T](
 ) -> T:
     """Awaits ``act()``, and returns its result. After ``limit`` seconds it cancels the step, its ``offloaded`` work
     and its ``statements``, and raises TimeLimitReached. The consumer's own limit follows if the step goes on."""
-    import asyncio
 
     def stop_work() -> None:
         offloaded.interrupt(_over_limit(limit))
@@ -228,7 +217,5 @@ def _over_limit(limit: float) -> TimeLimitReached:
 
 
 def _expire(timeout: asyncio.Timeout, stop_work: Callable[[], None]) -> None:
-    import asyncio
-
     timeout.reschedule(0)
     asyncio.get_running_loop().call_soon(stop_work)  # after the task is cancelled, and before it goes on

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
+lazy import logging
 
 import msgspec
 from msgspec import UNSET, Struct, structs
@@ -230,8 +231,6 @@ def _warn_if_unfair(flow_queue: Queue[Any], step_queue: Queue[Any]) -> None:
 
 @lru_cache(1000)
 def warn_once(subject: str, finding: str) -> None:
-    import logging  # A late import keeps --help fast.
-
     logging.getLogger("postroom").warning("%s %s", subject, finding)
 
 

@@ -3,14 +3,13 @@
 import gc
 from itertools import pairwise
 from types import CoroutineType
+lazy import asyncio
 
 
 async def is_under_timeout(coroutine: object) -> bool:
     """Returns whether a flow's coroutine, that of the current task, or one that they await, is inside ``async with
     asyncio.timeout(…)`` or ``asyncio.wait_for``. It does not see a timeout that an exit stack or another context
     manager has entered."""
-    import asyncio
-
     # A coroutine shows what it refers to only while it is suspended.
     answers: list[bool] = []
     task = asyncio.current_task()
@@ -26,8 +25,6 @@ async def is_under_timeout(coroutine: object) -> bool:
 def _has_timeout(coroutine: object) -> bool:
     """Returns whether a suspended coroutine, or one that it awaits, is inside an ``asyncio.timeout`` with a deadline.
     It looks for the ``__aexit__`` that an ``async with`` holds, followed by its object, until its block ends."""
-    import asyncio
-
     exit_method = asyncio.Timeout.__aexit__
     while isinstance(coroutine, CoroutineType):
         referents = gc.get_referents(coroutine)

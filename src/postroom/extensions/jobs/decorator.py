@@ -41,6 +41,7 @@ from postroom.extensions.calls.arguments import Arguments, payload_type
 from postroom.extensions.calls.definition import JobDefinition, function_to_declare
 from postroom.extensions.calls.function import DeclaredFunction
 from postroom.extensions.calls.keywords_codec import codec_of_job
+lazy from postroom.extensions.flows.step_handler import for_job
 
 from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names, document_methods
 from .observer import ObserverMethods
@@ -354,8 +355,6 @@ def _handler(declared_function: DeclaredFunction, arguments: Arguments, is_once:
     def consume(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from postroom.extensions.flows.step_handler import for_job
-
             return for_job(declared_function.function, call, arguments, payload).run()
         args, keywords = arguments.as_called(payload, headers)
         return call(args, keywords)
@@ -363,8 +362,6 @@ def _handler(declared_function: DeclaredFunction, arguments: Arguments, is_once:
     async def consume_async(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from postroom.extensions.flows.step_handler import for_job
-
             step = for_job(declared_function.function, declared_function.call_async, arguments, payload)
             return await step.run_async()
         args, keywords = arguments.as_called(payload, headers)

@@ -8,6 +8,7 @@ from functools import lru_cache, partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final
+lazy import asyncio
 
 import msgspec
 
@@ -109,8 +110,6 @@ class KeptResults(Extension):
             return result
 
         async def run_and_store_async(attempt: Attempt) -> Any:
-            import asyncio
-
             if attempt.messages[0].is_repeated:
                 await asyncio.to_thread(_void_earlier_output, assignment, attempt)
             result = await handler(attempt)

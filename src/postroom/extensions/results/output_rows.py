@@ -13,6 +13,7 @@ import time
 from collections.abc import Collection, Sequence
 from hashlib import blake2b
 from typing import Any, Final
+lazy import asyncio
 
 import msgspec
 from msgspec import Struct
@@ -126,8 +127,6 @@ class OutputRows:
         return _decode_entries(self._table(_PAGE, (*self._key, first), READ))
 
     async def page_async(self, first: int) -> list[Entry]:
-        import asyncio
-
         if isinstance(self._table, ResultsThread):
             return _decode_entries(await self._table.call_async(_PAGE, (*self._key, first), changes=READ))
         return await asyncio.to_thread(self.page, first)

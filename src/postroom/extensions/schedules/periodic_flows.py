@@ -7,6 +7,7 @@ here until that flow has ended. The consumer sees the delayed tick, and publishe
 import inspect
 from datetime import UTC, datetime
 from typing import Any, Final
+lazy import asyncio
 
 from postroom.base.policy.overlap import allows_overlap
 from postroom.base.schedules.schedule_times import ScheduleTimes
@@ -37,8 +38,6 @@ class PeriodicFlows(Extension):
             return handler(attempt)
 
         async def run_async(attempt: Attempt) -> Any:
-            import asyncio
-
             await asyncio.to_thread(_wait_for_previous, queue, schedule, attempt.messages[0].id)
             return await handler(attempt)
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
+lazy import asyncio
 
 from msgspec.structs import replace
 
@@ -181,8 +182,6 @@ class Schedules:
     @with_callers_context
     async def arun_now(self, name: str) -> str:
         """Does what ``run_now`` does, from async code."""
-        import asyncio
-
         name = _of_caller(name)
         return await asyncio.to_thread(run_now, name, uncommitted_schedule(name))
 
@@ -270,8 +269,6 @@ def _publish(event: ScheduleEvent, connection: Any) -> None:
 
 
 async def _apublish(event: ScheduleEvent, connection: Any) -> None:
-    import asyncio
-
     options = PublishOptions(connection=connection)
     if may_be_vague(current_tenant()):
         message = await asyncio.to_thread(_message_of, event, options)

@@ -15,6 +15,7 @@ from .installed import refuse_to_replace
 from .plan import DeploymentPlan, through_release_link
 from .restart import restart_warning
 from .variables import find_difference
+lazy from . import kubernetes
 
 READ_BY_SYSTEMD: Final = ("systemd", "prometheus")
 """The outputs that pass ``--env-file`` to systemd."""
@@ -37,8 +38,6 @@ def deployment_files(
     # Nagios only reads the results of cron.
     difference = None if program == "nagios" else find_difference(plan, app, from_file)
     if program == "kubernetes" and (difference is None or difference.variables or from_file):
-        from . import kubernetes
-
         required = [*from_file, *(difference.variables if difference else ())]
         return kubernetes.render(plan, image, namespace, required), ""
     if difference is not None:

@@ -12,6 +12,7 @@ from postroom.base.wire.states import EventState
 from postroom.base.wire.tenants import MARK, split_id
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
+lazy from postroom.extensions.locate import locate
 
 MAX_SHOWN: Final = 10
 """How many whole ids an error lists."""
@@ -89,8 +90,6 @@ def _names_another_event(broker: Broker, queue: str, text: str, longer_id: str) 
 
 
 def _is_known(broker: Broker, queue: str, event_id: str) -> bool:
-    from postroom.extensions.locate import locate  # It would slow down the start of `postroom queues`.
-
     facts = locate(broker, queue, event_id)
     if facts.is_guess:
         return False

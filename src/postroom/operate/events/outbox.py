@@ -4,6 +4,7 @@ import math
 from contextlib import closing
 from functools import partial
 from typing import Final
+lazy from concurrent.futures import wait
 
 from msgspec import Struct
 
@@ -59,8 +60,6 @@ def waiting_by_queue(outboxes: list[OutboxState]) -> dict[str, OutboxBacklog]:
 def read_outboxes(outbox_sources: list[OutboxSource] | None = None) -> list[OutboxState]:
     """Reads these outboxes, by default those of the application, all at the same time, so that a database that hangs
     does not delay the others. Left out are read-only replicas, and an outbox that is neither used nor has events."""
-    from concurrent.futures import wait  # Importing it earlier would slow down --help.
-
     if outbox_sources is None:
         outbox_sources = sources()
     futures = [in_background(partial(read_outbox, source)) for source in outbox_sources]

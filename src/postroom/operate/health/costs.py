@@ -9,6 +9,7 @@ from msgspec import Struct
 from postroom.base.formatting import UNKNOWN, format_duration, format_megabytes
 from postroom.brokers.base import Broker
 from postroom.core.consumer.recording.metrics_records import METRICS, Cost, Outcomes
+lazy from postroom.brokers.typed_stream import TypedStream
 
 from .periods import Period, TimeBuckets
 
@@ -96,8 +97,6 @@ class CostReader:
     """Reads the costs of all queues during a period that moves with the clock. It is not thread-safe."""
 
     def __init__(self, broker: Broker, period: Period) -> None:
-        from postroom.brokers.typed_stream import TypedStream  # Imported late, so that --help starts faster.
-
         self.period = period
         self._stream = TypedStream(broker, METRICS, _CostRecord)
         self._offset: int | None = None

@@ -32,6 +32,7 @@ from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.outbox import OutboxState, read_outboxes
 from postroom.operate.import_application import load_application
 from postroom.operate.queue_names import known_queues
+lazy from postroom.brokers.sqlite.diagnose import files_in
 
 from .check_texts import (
     RESTS_AFTER_RELOAD,
@@ -45,6 +46,8 @@ from .problems.consequences import UNSERVED_STATES
 from .problems.old_code import OLD_CODE_REMEDY, RELEASES_SUBJECT, comparable_reports, describe_releases
 from .queue_state import ALL_CONSUMERS, declared_thresholds, is_abandoned, judge_queue
 from .service_checks import NO_RELAY, OUTBOX_BOUNDS
+lazy from .alert_delivery import send
+lazy from .alert_messages import AlertMessage
 
 SLOW_RESPONSE = 2.0
 """Seconds that the broker may take to answer without a warning."""
@@ -91,9 +94,6 @@ def diagnose_application() -> Iterator[Finding]:
 def send_test_alert() -> Finding:
     """Imports the application, sends a test alert and returns the receiver's answer. It does not use the broker.
     Raises PostroomError if the settings cannot be read."""
-    from .alert_delivery import send  # Django's system checks do without these
-    from .alert_messages import AlertMessage
-
     app = runtime.current().configuration.app()
     if app is not None:
         load_application(app)
@@ -197,8 +197,6 @@ def _diagnose_outbox(outbox: OutboxState, subject: str) -> Finding:
 def _diagnose_former_brokers(app_settings: Settings) -> Iterator[Finding]:
     """Yields a warning for each other SQLite file of Postroom in the application's folder that has events or dead
     letters, and no consumer. It is probably a former broker."""
-    from postroom.brokers.sqlite.diagnose import files_in
-
     for file in files_in(Path(app_settings.base_dir)):
         url = f"sqlite:///{file}"
         if url == app_settings.broker:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+lazy import ecma426
 
 from postroom.django.toolkit import on_primary
 
@@ -64,8 +65,6 @@ def store(script: Path, source_map: Path) -> None:
 
 def _parse(content: dict[str, Any]) -> Script:
     """Converts the JSON of a source map into a ``Script``. Raises ValueError if its mappings are invalid."""
-    import ecma426  # only the command store_source_maps needs it
-
     sources: dict[str, int] = {}
     names: dict[str, int] = {"": 0}
     starts = array("Q")

@@ -18,6 +18,7 @@ from postroom.processors.users import find_users, id_of
 
 from .logins import ended_logins
 from .models import Device, Kind, Login, SwitchedOff
+lazy from .signing import public_key as server_key
 
 MAX_DEVICES = 20
 """Devices per user. The most recently registered ones are kept."""
@@ -47,8 +48,6 @@ def register_browser(user: Any, subscription: Mapping[str, Any]) -> None:
     public_key, auth = (str(keys.get(name, "")).rstrip("=") for name in ("p256dh", "auth"))
     if len(public_key) != 87 or len(auth) != 22:  # 65 and 16 bytes
         raise ValueError("the keys of a subscription are p256dh and auth")
-    from .signing import public_key as server_key  # imported late, because cryptography is slow to import
-
     _register(user, Kind.BROWSER, endpoint, auth, public_key=public_key, server_key=server_key())
     Login.objects.filter(digest=address_digest(endpoint)).delete()
 

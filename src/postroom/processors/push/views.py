@@ -21,6 +21,7 @@ from postroom.processors.users import id_of
 from .devices import address_digest, auth_hash, register_browser, unregister
 from .logins import SESSION_KEY, bind, needs_binding
 from .models import Device
+lazy from .signing import public_key
 
 REGISTRATION_RENEWAL_INTERVAL = 86400.0
 """Seconds after which a browser registers again, which shows that it is still in use."""
@@ -35,8 +36,6 @@ def browser(request: HttpRequest) -> HttpResponse:
     if not request.user.is_authenticated:
         raise PermissionDenied
     if request.method == "GET":
-        from .signing import public_key  # imported late, because cryptography is slow to import
-
         registered = on_primary(Device.objects).filter(
             user=id_of(request.user),
             digest=request.session.get(SESSION_KEY, ""),

@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Mapping
 from enum import Enum
 from typing import Any, Final
+lazy from hashlib import sha256
 
 import msgspec
 
@@ -16,8 +17,6 @@ _FINGERPRINT_LENGTH: Final = 12
 
 def fingerprint(value: Any) -> str:
     """Returns a digest by which another process can recognize the value. It says nothing about secrets."""
-    from hashlib import sha256
-
     return sha256(outline(value).encode()).hexdigest()[:_FINGERPRINT_LENGTH]
 
 
