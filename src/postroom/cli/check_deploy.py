@@ -19,6 +19,7 @@ from .verbs import typed
 _FAULTS = {
     Fault.JOB_GONE: "whose job no longer exists",
     Fault.WRONG_ARGUMENTS: "whose arguments no longer fit",
+    Fault.WRONG_COST: "whose cost is invalid or too large",
     Fault.FLOW_CHANGED: "that cannot continue",
     Fault.NOT_REPLAYED: "that could not be checked to the end",
 }

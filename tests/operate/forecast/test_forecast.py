@@ -54,6 +54,18 @@ def releases(project: Project, request: pytest.FixtureRequest) -> Releases:
     return Releases(project)
 
 
+@pytest.mark.parametrize("cost", ['"tokens"', 'lambda call: {5: 5}[call["tokens"]]'])
+def test_it_lists_the_calls_that_a_new_cost_would_refuse(releases: Releases, cost: str) -> None:
+    releases.write("@job\ndef ask(tokens: int): pass")
+    releases.run("ask.enqueue_many([(5,), (50_000,)])")
+
+    releases.write(f'@job(cost={cost}, cost_rate="10000/m")\ndef ask(tokens: int): pass')
+    report = releases.check()
+
+    assert report["level"] == "CRITICAL"
+    assert [(each["fault"], each["count"]) for each in report["findings"]] == [("wrong-cost", 1)]
+
+
 def test_it_lists_the_calls_that_the_new_code_cannot_run(releases: Releases) -> None:
     releases.write(OLD)
     releases.run("buried.enqueue(1)")

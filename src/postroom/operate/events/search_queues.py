@@ -243,7 +243,7 @@ class QueueSearch:
             run.result.more.add(EventState.READY)
             run.add_gap(
                 f"Only {scan.events_read:,} of the {scan.size:,} ready jobs of {scan.queue} were searched, because "
-                f"RabbitMQ shows only the first {MAX_PEEKED:,}, and none that has a key."
+                f"RabbitMQ shows only the first {MAX_PEEKED:,}, and none that has a key, a limit or a rate."
             )
 
     def _search_held_events(self) -> None:

@@ -1,6 +1,7 @@
 """Tries one stored call as a worker would, up to the point where the job's function is called."""
 
 from collections.abc import Callable, Container
+from contextlib import suppress
 from contextvars import copy_context
 from typing import Any
 
@@ -11,8 +12,8 @@ from postroom.base.masking import job_secrets
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
-from postroom.core.executor.decoding import decode
-from postroom.core.executor.failure import Undecodable
+from postroom.core.executor.decoding import check_cost, decode
+from postroom.core.executor.failure import Uncosted, Undecodable
 from postroom.core.queues.assign import MissingFunction
 from postroom.core.queues.former_names import find_successor
 from postroom.core.runtime.extension import Extension
@@ -67,6 +68,11 @@ class CallTrial:
             payload = decode(assignment, event, self._around_context)
         except Exception as error:  # noqa: BLE001 - the application's own types may raise anything
             return _wrong_arguments(queue, job, error)
+        try:
+            with suppress(Uncosted):  # A worker adds the cost.
+                check_cost(assignment, event.headers, payload)
+        except Exception as error:  # noqa: BLE001 - a cost function may raise anything
+            return structs.replace(_wrong_arguments(queue, job, error), fault=Fault.WRONG_COST)
         try:
             if assignment.preflight is not None:
                 assignment.preflight(payload, event)

@@ -36,6 +36,7 @@ class Work(StrEnum):
 class Fault(StrEnum):
     JOB_GONE = "job-gone"
     WRONG_ARGUMENTS = "wrong-arguments"
+    WRONG_COST = "wrong-cost"
     FLOW_CHANGED = "flow-changed"
     NOT_REPLAYED = "not-replayed"
 
@@ -153,6 +154,8 @@ def _fix(work: Work, example: str, obstacle: Obstacle) -> str:
         return "Compare the code with the checkpoints: " + shell_command(t"postroom flows {queue} {example}")
     if obstacle.fault is Fault.JOB_GONE:
         advice = _advice_for_missing(obstacle)
+    elif obstacle.fault is Fault.WRONG_COST:
+        advice = "Change cost= or raise cost_rate= so that these fit, until they have run."
     elif obstacle.is_function:
         advice = "Let the function accept its old arguments too, until these have run."
     else:
