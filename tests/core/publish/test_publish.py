@@ -240,7 +240,7 @@ def test_at_becomes_a_delay_and_needs_a_time_zone(invites: Queue[Invite], sent: 
     assert now == 0
     with pytest.raises(PostroomError, match="has no time zone: write"):
         queue_json_publish(invites, Invite("a@x"), at=datetime(2030, 1, 1))
-    with pytest.raises(PostroomError, match="is no datetime: for a duration, use delay="):
+    with pytest.raises(PostroomError, match="is not a datetime: for a duration, use delay="):
         queue_json_publish(invites, Invite("a@x"), at="2030-01-01")  # type: ignore[arg-type]
     with pytest.raises(PostroomError, match="give delay= or at=, not both"):
         queue_json_publish(invites, Invite("a@x"), at=datetime.now(UTC), delay=5)

@@ -405,7 +405,7 @@ def delay_in_seconds(route: Route[Any], delay: Duration, at: datetime | None = N
         if delay and in_seconds(delay) != 0:
             raise PostroomError(f"queue {route.name!r}: give delay= or at=, not both")
         if not isinstance(at, datetime):
-            raise PostroomError(f"at={at!r} for queue {route.name!r} is no datetime: for a duration, use delay=")
+            raise PostroomError(f"at={at!r} for queue {route.name!r} is not a datetime: for a duration, use delay=")
         if not current().extensions.is_unambiguous(at):
             raise PostroomError(
                 f"at={at!r} for queue {route.name!r} has no time zone: write datetime.now(UTC) or, in Django,"
