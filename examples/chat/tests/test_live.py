@@ -35,10 +35,11 @@ def test_a_page_starts_where_its_data_end(as_ada, ada, team, settings):
 @pytest.mark.medium
 def test_an_open_page_renews_its_token_until_its_user_signs_out(as_ada, ada, settings):
     page = json.loads(re.search(r'id="postroom-live"[^>]*>(.*?)<', as_ada.get(PAGE).content.decode())[1])
-    assert as_ada.get(page["renew"]).json()["rights"] == page["rights"]  # nothing has changed
+    scope = {"scope": json.dumps(page["scope"])}  # The page's script sends this.
+    assert as_ada.get(page["renew"], scope).json()["rights"] == page["rights"]  # nothing has changed
     assert claims(as_ada, settings).user == str(ada.pk)
     Membership.objects.create(team=Team.objects.create(name="Others", slug="others"), user=ada)
-    assert as_ada.get(page["renew"]).json()["rights"] != page["rights"]
+    assert as_ada.get(page["renew"], scope).json()["rights"] != page["rights"]
     as_ada.post("/sign-out/")
     assert as_ada.cookies["postroom_live"].value == ""
     assert as_ada.get("/postroom-live-token").status_code == 403

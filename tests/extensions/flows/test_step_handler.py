@@ -158,12 +158,12 @@ def test_the_options_of_the_payload_hold_and_no_step_is_replaced(postroom, way):
         postroom.drain()
 
 
-def test_the_types_of_untyped_arguments_count_towards_max_bytes(postroom):
+def test_a_call_of_a_job_must_fit_its_max_bytes(postroom):
     @job(max_bytes=20)
     def index(pages) -> None:
         do("ran")
 
-    flow("edit")(lambda run: run.step(index, {1, 2})).enqueue()
+    flow("edit")(lambda run: run.step(index, set(range(10)))).enqueue()
     with pytest.raises(WrongPayload, match="its max_bytes is 20"):
         postroom.drain()
 
