@@ -36,7 +36,7 @@ _RETRIES_BY_STATE: Final[dict[str, ActionWords]] = {
     EventState.DEAD: ActionWords(
         verb="Requeue",
         command="Requeue {}",
-        effect="Dead letters go back to their queue, and their attempts are counted anew.",
+        effect="Dead letters go back to their queue, and their attempt counts are reset.",
         done="requeued",
         audit_entry="requeued {}",
     ),

@@ -59,7 +59,7 @@ class SearchQuery(Struct, frozen=True):
     error_group: str = ""
     """The ``error_group_id`` of dead letters."""
     died_by: float = math.inf
-    """Leaves out the dead letters that are known to have died later, such as after a page was loaded."""
+    """Dead letters that died after this time are left out. One whose time is unknown is included."""
 
     @property
     def is_filtered(self) -> bool:

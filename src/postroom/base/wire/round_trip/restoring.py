@@ -108,7 +108,7 @@ def _note(sent: list[Any], arriving: list[Any], expected: ExpectedType, context:
 
 
 def _are_same_texts(sent: list[Any], arriving: list[Any]) -> bool:
-    """It takes a third of the time that ``is_same_builtin`` needs for them."""
+    """Returns whether two columns have the same strings. For these it is quicker than ``is_same_builtin``."""
     return type(sent[0]) is str and {*map(type, sent), *map(type, arriving)} == {str} and sent == arriving
 
 

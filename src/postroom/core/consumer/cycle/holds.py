@@ -54,9 +54,8 @@ class Holds:
         self._subscribe = subscribe
         self._recalls = Recalls(executors)
         self._local_holds = LocalHolds(self._on_local_hold_ended)
-        self._reported_ends: dict[
-            QueueState, float
-        ] = {}  # the loop's time at which the broker's hold of a queue ends
+        # The loop's time at which the broker's hold of a queue ends.
+        self._reported_ends: dict[QueueState, float] = {}
         self._hidden_rules: dict[str, KeyRules] = {}
 
     def begin(self, queue: QueueState, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
