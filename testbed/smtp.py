@@ -104,7 +104,7 @@ class MailServer:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        asyncio.run_coroutine_threadsafe(self._stop(), self._loop)
         self._thread.join(STARTUP_TIMEOUT)
 
     @property
@@ -113,6 +113,14 @@ class MailServer:
 
     async def _listen(self) -> asyncio.Server:
         return await self._loop.create_server(self._session, "127.0.0.1", 0, ssl=self._tls)
+
+    async def _stop(self) -> None:
+        """Ends the open sessions first. A pending task would log an error when it is collected, in a later test."""
+        sessions = asyncio.all_tasks() - {asyncio.current_task()}
+        for session in sessions:
+            session.cancel()
+        await asyncio.gather(*sessions, return_exceptions=True)
+        self._loop.stop()
 
     def _session(self) -> asyncio.Protocol:
         self.sessions += 1
