@@ -65,6 +65,14 @@ def test_a_job_and_a_poll_cost_the_same_beside_ten_times_the_queues(site, calls,
         threading.settrace(previous)
     consumer.subscribe(busy, 1)
 
+    def cost_of_three_jobs():
+        before = lines.count
+        for _ in range(3):
+            broker.publish(busy, [message()], 0, 30)
+            consumer.ack(consumer.next(busy, 1))
+            wait_for_polls(calls, 1)
+        return lines.count - before
+
     def cost_with(more_queues):
         for number in range(more_queues):
             if number % 5:
@@ -76,13 +84,8 @@ def test_a_job_and_a_poll_cost_the_same_beside_ten_times_the_queues(site, calls,
         latest = calls["_poll"].total() + 200
         eventually(lambda: not thread._subscriptions._active or calls["_poll"].total() > latest)
         assert calls["_poll"].total() <= latest, "the subscriptions do not come to rest"
-        before, polls = lines.count, calls["_poll"].total()
-        for _ in range(3):
-            broker.publish(busy, [message()], 0, 30)
-            consumer.ack(consumer.next(busy, 1))
-            wait_for_polls(calls, 1)
-        # A slow machine polls more often meanwhile.
-        return (lines.count - before) / (calls["_poll"].total() - polls + 20)
+        # A stalled round polls more often, which can only add lines.
+        return min(cost_of_three_jobs() for _ in range(5))
 
     few = cost_with(10)
     assert 0 < cost_with(90) <= 1.5 * few
