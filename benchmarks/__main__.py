@@ -71,7 +71,7 @@ BROKERS_OF_ROWS = {
 
 def main() -> int:
     parser = CaseParser("benchmarks", BENCHES)
-    parser.add_argument("--write", action="store_true", help="also write the figures into docs/performance.md")
+    parser.add_argument("--write", action="store_true", help="also write the figures into their table in the docs")
     args = parser.parse_case()
     module = importlib.import_module(f"benchmarks.speed.{args.case.replace('-', '_')}")
     brokers = BROKERS_OF_ROWS.get((args.case, args.row), BROKERS_OF_CASES.get(args.case, ()))

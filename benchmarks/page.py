@@ -1,4 +1,4 @@
-"""Writes the figures of benchmarks into the tables of ``docs/performance.md``.
+"""Writes the figures of benchmarks into the tables of ``docs/performance.md`` and ``benchmarks/README.md``.
 
 A table stands below a comment such as ``<!-- bench sqlite -->``. A figure that a run has not measured keeps its old
 value. In a table with a column for each system, a figure's label is ``row: column``.
@@ -14,8 +14,9 @@ from typing import Any
 
 from . import chart
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "performance.md"
-CHART = PAGE.parent / "images" / "everyday.svg"
+ROOT = Path(__file__).resolve().parents[1]
+PAGES = (ROOT / "docs" / "performance.md", ROOT / "benchmarks" / "README.md")
+CHART = ROOT / "docs" / "images" / "everyday.svg"
 
 PER_SECOND = "{:,.0f} / s"
 MILLISECONDS = "{:.1f} ms"
@@ -242,28 +243,30 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
 
 def read(case: str) -> dict[str, str]:
     """Returns the figures in the table of this benchmark, by their labels."""
-    return _parse_table(case, _find_table(case)[0])
+    _, table = _find_table(case)
+    return _parse_table(case, table[0])
 
 
 def write(case: str, figures: Mapping[str, Any]) -> None:
     """Renews the table of this benchmark, and for ``everyday`` also the README's chart."""
-    table = _find_table(case)
+    page, table = _find_table(case)
     shown = _parse_table(case, table[0])
     measured = {label: _shown(figures, *where) for label, where in ROWS[case].items()}
     shown |= {label: figure for label, figure in measured.items() if figure}
     python = figures.get("python", platform.python_version())
     machine = f"{os.cpu_count()} cores, Python {python}, {time.strftime('%Y-%m')}"
     before, after = table.string[: table.start()], table.string[table.end() :]
-    PAGE.write_text(before + _format_table(case, machine, shown) + after, "utf-8")
+    page.write_text(before + _format_table(case, machine, shown) + after, "utf-8")
     if case == "everyday":
         _draw_everyday(shown)
 
 
-def _find_table(case: str) -> re.Match[str]:
-    table = re.search(rf"(?<=<!-- bench {case} -->\n)(?:\|.*\n)*", PAGE.read_text("utf-8"))
-    if table is None:
-        raise SystemExit(f"{PAGE.name} has no table for the bench {case}")
-    return table
+def _find_table(case: str) -> tuple[Path, re.Match[str]]:
+    for page in PAGES:
+        table = re.search(rf"(?<=<!-- bench {case} -->\n)(?:\|.*\n)*", page.read_text("utf-8"))
+        if table is not None:
+            return page, table
+    raise SystemExit(f"no page has a table for the bench {case}")
 
 
 def _parse_table(case: str, table: str) -> dict[str, str]:

@@ -16,7 +16,7 @@ def test_every_job_runs_once_and_each_row_reaches_the_page(tmp_path: Path, monke
     assert result.held, result.line()
     assert [result.figures[row]["sqlite"]["seconds"] > 0 for row in fleet.ROWS] == [True] * 3
 
-    monkeypatch.setattr(page, "PAGE", tmp_path / "performance.md")
-    page.PAGE.write_text("<!-- bench fleet -->\n")
+    monkeypatch.setattr(page, "PAGES", [tmp_path / "figures.md"])
+    page.PAGES[0].write_text("<!-- bench fleet -->\n")
     page.write("fleet", result.figures)
     assert list(page.read("fleet")) == [f"{measure}: SQLite" for measure in page.FLEET_MEASURES]

@@ -10,7 +10,7 @@ from benchmarks import page
 
 def test_the_chart_agrees_with_the_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     committed = page.CHART.read_text("utf-8")
-    monkeypatch.setattr(page, "PAGE", Path(shutil.copy(page.PAGE, tmp_path)))
+    monkeypatch.setattr(page, "PAGES", [Path(shutil.copy(path, tmp_path)) for path in page.PAGES])
     monkeypatch.setattr(page, "CHART", tmp_path / "chart.svg")
     page.write("everyday", {})
     assert page.CHART.read_text("utf-8") == committed

@@ -16,7 +16,7 @@ def test_a_measured_row_reaches_the_page(
 ) -> None:
     from benchmarks.speed import tasks  # It declares a queue.
 
-    monkeypatch.setattr(page, "PAGE", tmp_path / "performance.md")
-    page.PAGE.write_text("<!-- bench tasks -->\n")
+    monkeypatch.setattr(page, "PAGES", [tmp_path / "figures.md"])
+    page.PAGES[0].write_text("<!-- bench tasks -->\n")
     page.write("tasks", tasks.run(short=True, row=row, peers=[]).figures)
     assert f"{label}: Postroom" in page.read("tasks")
