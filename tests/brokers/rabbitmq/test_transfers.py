@@ -80,6 +80,21 @@ def test_the_keys_of_a_busy_worker_move_to_one_with_room(simulated):
 @on_simulated_rabbitmq
 @under_worker
 @pytest.mark.medium
+def test_a_limited_queue_also_moves_if_its_jobs_wait_with_short_breaks(simulated):
+    start_worker(simulated, limit=3)
+    start_report(simulated)
+    publish(simulated, 3)
+    start_worker(simulated, threads=8, limit=3)
+    time.sleep(1.2)
+    for _ in range(15):
+        publish(simulated, 3)
+        time.sleep(3.2)
+    assert most_at_a_time(simulated) == 3
+
+
+@on_simulated_rabbitmq
+@under_worker
+@pytest.mark.medium
 def test_a_limited_queue_stays_if_the_other_worker_is_as_busy(simulated):
     for _ in range(2):
         start_worker(simulated, limit=2)

@@ -26,7 +26,7 @@ from postroom.core.executor.protocol import Recall
 from .dispatcher import Dispatcher
 
 MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
-TRANSFER_AFTER: Final = 3.0  # seconds without a free slot; moving keys to another consumer takes about as long
+TRANSFER_AFTER: Final = 30  # calls of run that find no free slot; moving keys to another consumer takes as long
 
 RunTimes = dict[ExecutorProcess, list[float]]
 """The seconds for which each of a queue's running events has run, by executor."""
@@ -52,8 +52,8 @@ class Rebalancer:
         self._shared_after: dict[QueueState, float] = {}
         # When a queue last had no event that waited for a slot, or was last offered to other consumers.
         self._relieved_at: dict[QueueState, float] = {}
-        # Since when a queue has had running events, and others that wait for a slot.
-        self._full_since: dict[QueueState, float] = {}
+        # The recent calls of run that found a queue short of slots, minus those that did not.
+        self._full_counts: dict[QueueState, int] = {}
 
     def run(self) -> None:
         active_queues = [queue for queue in self._active_queues.all() if self._dispatcher.serves(queue)]
@@ -129,15 +129,17 @@ class Rebalancer:
         )
 
     def _transfer_if_full(self, queue: QueueState) -> None:
-        """Offers the queue's keys to a consumer with more room, if it keeps getting fewer slots than its limits
-        allow."""
-        now = time.monotonic()
-        if not (queue.waiting and self._size.count_held_slots(queue) and self._dispatcher.is_full_for(queue)):
-            self._full_since.pop(queue, None)
-        elif now - self._full_since.setdefault(queue, now) > TRANSFER_AFTER:
-            self._full_since[queue] = now
+        """Offers the queue's keys to a consumer with more room, if it gets fewer slots than its limits allow for
+        most of the time."""
+        is_full = (
+            bool(queue.waiting) and self._size.count_held_slots(queue) > 0 and self._dispatcher.is_full_for(queue)
+        )
+        full_count = self._full_counts.pop(queue, 0) + (1 if is_full else -1)
+        if full_count > TRANSFER_AFTER:
             busy_slots = sum(sum(executor.workload.slots.values()) for executor in self._members)
             self._subscriptions.transfer_keys(queue, busy_slots)
+        elif full_count > 0:
+            self._full_counts[queue] = full_count
 
     def _recall(self, queue: QueueState) -> None:
         for executor in self._members:
