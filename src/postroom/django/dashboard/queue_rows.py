@@ -1,6 +1,5 @@
 """Builds the row that shows a queue's status and numbers."""
 
-from collections.abc import Sequence
 from typing import Any, Final
 
 from django.urls import reverse
@@ -65,7 +64,7 @@ def build_queue_row(
         "cells": format_html_join("", _CELL, map(structs.asdict, current_numbers + hour_numbers)),
         "chart": build_sparkline(activity),
         "slower": find_slower_release(metrics, queue),
-        "time_to_clear": _format_time_to_clear(summaries),
+        "time_to_clear": _format_time_to_clear(total),
         "held_back": describe_bottleneck(backlog_reports),
         "dropped": sum(interval.dropped for interval in activity.intervals),
         "prefetched": total.prefetched,
@@ -80,11 +79,10 @@ def _build_cost_numbers(cost: QueueCost, address: str) -> list[Number]:
     return [Number(label, text, address, "none" if text == "0" else "") for label, text in figures.items()]
 
 
-def _format_time_to_clear(summaries: Sequence[QueueSummary]) -> str:
-    """Returns the rounded estimate of when all these queues are empty. There is none while a backlog is paused."""
-    backlogs = [summary for summary in summaries if summary.has_backlog]
-    seconds = max((backlog.time_to_clear or 0.0 for backlog in backlogs), default=0.0)
-    if seconds < 1 or any(backlog.is_paused for backlog in backlogs):
+def _format_time_to_clear(summary: QueueSummary) -> str:
+    """Returns the rounded estimate of when the backlog is gone. There is none during a pause."""
+    seconds = summary.time_to_clear or 0.0
+    if seconds < 1 or summary.is_paused or not summary.has_backlog:
         return ""
     return describe_duration(seconds)
 
