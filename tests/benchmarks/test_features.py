@@ -44,7 +44,7 @@ def test_a_row_that_misses_its_deadline_fails_the_benchmark(monkeypatch: pytest.
 
 def test_the_readme_names_each_row() -> None:
     readme = (ROOT / "benchmarks" / "README.md").read_text("utf-8")
-    section = readme.partition("`make bench CASE=features`")[2].partition("`make bench CASE=")[0]
+    section = readme.partition("\n`make bench CASE=features`")[2].partition("`make bench CASE=")[0]
     assert [name for name in features.ROWS if f"`{name}`" not in section] == []
 
 
@@ -56,7 +56,7 @@ def test_each_figure_of_the_page_has_a_row() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, row in features.ROWS.items() if "sqlite" in row.brokers])
-def test_a_row_measures_its_ratio(name: str) -> None:
+def test_a_row_measures_its_figure(name: str) -> None:
     figures = features.run(short=True, row=name, broker="sqlite").figures
     assert figures["failed_rows"] == 0
-    assert figures[name]["sqlite"]["ratio"] > 0
+    assert figures[name]["sqlite"]["seconds" if name == "check-deploy" else "ratio"] > 0
