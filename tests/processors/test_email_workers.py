@@ -143,11 +143,13 @@ def site(tmp_path):
     ],
 )
 def test_a_mailing_reuses_its_connections_and_then_closes_them(site, command, setting, connections):
-    site.server.seconds_per_mail = 0.3 if connections == 16 else 0.1
+    site.server.seconds_per_mail = 1
     count = 10 * connections + 5
     site.configure(setting)
     site.run(BULK.format(count))
     site.start(*command.split())
+    eventually(lambda: site.server.most_connections >= connections)
+    site.server.seconds_per_mail = 0.1
     site.wait_for(count)
     assert site.server.most_connections == connections
     assert site.server.sessions <= connections + count // 10, "a session has ten mails"

@@ -121,7 +121,8 @@ def test_attempts_and_backoff_survive_a_restart_and_a_kill(stage: Stage, queue: 
     start_worker(stage, queue, **options)
     stage.until(lambda: stage.broker.figures(queue).dead, 60)
     starts = stage.effects("begin")
-    # The kill may come before the second failure is stored.
+    # The kill may come before the second failure is stored, or on RabbitMQ between its retry and its acknowledgement.
     assert [start["attempt"] for start in starts] in ([1, 2, 3], [1, 2, 2, 3])
-    for earlier, later in pairwise(starts):
-        assert later["attempt"] == earlier["attempt"] or later["at"] - earlier["at"] > 0.75 * BACKOFF
+    first_starts = [min(start["at"] for start in starts if start["attempt"] == attempt) for attempt in (1, 2, 3)]
+    for earlier, later in pairwise(first_starts):
+        assert later - earlier > 0.75 * BACKOFF

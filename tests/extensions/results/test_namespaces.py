@@ -192,8 +192,9 @@ def test_a_namespace_with_a_database_of_its_own_stores_plain_names(database: Dat
 
 @on_sqlite
 def test_a_lookup_records_no_namespace(database: Database, north: Shop) -> None:
+    before = execute(database, "SELECT * FROM postroom_results")
     north.command("flows", "sell")
-    assert execute(database, "SELECT queue FROM postroom_results") == []
+    assert execute(database, "SELECT * FROM postroom_results") == before
 
 
 def test_a_namespace_that_joins_second_keeps_what_was_stored_before(
