@@ -1,6 +1,7 @@
 """Projects with different namespaces keep Postroom's tables in one application database."""
 
 import json
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -116,7 +117,9 @@ class Shop:
 
 
 @pytest.fixture(params=["sqlalchemy", "django"])
-def project(request: pytest.FixtureRequest, tmp_path: Path, database: Database, rabbit_node: RabbitNode) -> Project:
+def project(
+    request: pytest.FixtureRequest, tmp_path: Path, database: Database, rabbit_node: RabbitNode
+) -> Iterator[Project]:
     project = Project(tmp_path, rabbit_node.url)
     package = tmp_path / "shop"
     for unused in ("queues.py", "workers.py"):
@@ -133,7 +136,8 @@ def project(request: pytest.FixtureRequest, tmp_path: Path, database: Database, 
         assert migration.returncode == 0, migration.stderr
     else:
         project.ok("relay", "--create-tables")
-    return project
+    yield project
+    rabbit_node.reset()  # Deleting the queues of all tests' namespaces at once would take over a minute.
 
 
 @pytest.fixture
