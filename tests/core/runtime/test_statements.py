@@ -428,7 +428,10 @@ def test_an_event_that_gives_up_on_a_call_keeps_its_tenant_and_its_transaction(
 
 
 ONCE = """
+import time
 from postroom.sqlalchemy import current_session
+
+limited = limited | {"timeout": 3}  # Each step must reach its COMMIT, also on a busy machine.
 
 def enter(name):
     sql = f"INSERT INTO entries VALUES ('{name}') RETURNING name"
@@ -449,11 +452,10 @@ def commits(run) -> None:
         report("step", [failed])
     report("item", run.options(**limited).each(enter, ["item"], once=True, return_exceptions=True))
 
-given_up = threading.Event()
-
 def enter_late():
     enter("late")
-    given_up.wait()
+    while True:
+        time.sleep(0.01)
 
 @flow("async_commits")
 async def async_commits(run) -> None:
@@ -469,7 +471,6 @@ async def too_late(run) -> None:
     try:
         await run.options(**limited).once(enter_late)
     except StepFailed as failed:
-        given_up.set()
         report("late", [failed])
 """
 

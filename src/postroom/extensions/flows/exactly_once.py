@@ -1,13 +1,10 @@
 """Steps that run in a transaction of the application's database, which also stores their result."""
 
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any
-lazy import asyncio
+from typing import Any, NoReturn
 
-from postroom.base.system.threads import new_lock
 from postroom.base.wire.step_key import StepKey
 from postroom.errors import HOW_TO_GIVE, DeclarationError, PostroomError
 from postroom.extend import ApplicationDatabase, AsyncBridge, InboxStore, current
@@ -17,7 +14,7 @@ from postroom.extensions.results.states import StepState
 
 from .functions import check, is_async, name_of
 from .history import ONCE
-from .step_context import POLL_INTERVAL, call_in_thread
+from .step_context import call_in_thread
 
 Encoded = tuple[bytes, str]
 """A result as JSON, and its shape."""
@@ -49,7 +46,7 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
         is_added = results.add(key.flow, step, 0, StepState.STARTED, shape, body, MAX_RETENTION)
         return (body, shape) if is_added else None
 
-    result: Encoded | None = inbox.recording([f"{key.flow} {step}"], record) or find()
+    result: Encoded | None = inbox.recording([_inbox_id(key, unique)], record) or find()
     if result is None:
         raise PostroomError(f"step {key.step!r} of flow {key.flow} has run, and its result is deleted already")
     return result
@@ -59,37 +56,9 @@ async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act:
     """Runs the step ``act`` of an async flow in a transaction, and returns its encoded result. ``run`` passes a
     blocking function to ``in_transaction``. A plain step runs in a thread, and an async one on the event loop."""
     if not is_async(act.func):
-        return await _on_thread(run, act)
+        return await call_in_thread(partial(run, act))
     bridge = _bridge(act.func)
     return await bridge.run(partial(run, lambda: bridge.wait(act())))
-
-
-async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[[], Any]) -> Encoded:
-    """Calls ``run(act)`` on a thread, and returns its result. If the task is cancelled, the transaction is rolled
-    back, or awaited if it has begun to commit. Otherwise it could commit after the step has been reported as
-    failed."""
-    decided = new_lock()  # The transaction commits only if the thread takes this before the cancelled task does.
-    ended = threading.Event()
-
-    def unless_cancelled() -> Any:
-        value = act()
-        if not decided.acquire(blocking=False):
-            raise PostroomError("the step was interrupted, so its transaction is rolled back")
-        return value
-
-    def call() -> Encoded:
-        try:
-            return run(unless_cancelled)
-        finally:
-            ended.set()
-
-    try:
-        return await call_in_thread(call)
-    except asyncio.CancelledError:
-        if not decided.acquire(blocking=False):
-            while not ended.is_set():
-                await asyncio.sleep(POLL_INTERVAL)
-        raise
 
 
 def check_step(function: Callable[..., Any], may_be_async: bool, once: bool) -> None:
@@ -125,9 +94,25 @@ def committed_result(using: str | None, key: StepKey, unique: str) -> Encoded | 
 def result_despite_failure(using: str | None, key: StepKey, unique: str) -> Encoded | None:
     """Returns the result of a step that has raised although its transaction has committed, as after a time limit
     during the COMMIT. Returns None if it has not, or if the database does not answer."""
+    _wait_for_transaction(using, key, unique)
     with suppress(PostroomError):
         return committed_result(using, key, unique)
     return None
+
+
+def _wait_for_transaction(using: str | None, key: StepKey, unique: str) -> None:
+    """Waits until the step's transaction has ended, because a server goes on with a COMMIT that its client no longer
+    awaits. It records the step in the inbox a second time, which waits for the first, and rolls that back."""
+
+    def roll_back(fresh: list[int]) -> NoReturn:
+        raise PostroomError("this record was only made to wait")
+
+    with suppress(Exception):  # If the database does not answer, the error is its driver's.
+        inbox_of(_database(key.step), key.queue, using).recording([_inbox_id(key, unique)], roll_back)
+
+
+def _inbox_id(key: StepKey, unique: str) -> str:
+    return f"{key.flow} {ONCE}{unique}"
 
 
 @cache
