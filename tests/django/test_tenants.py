@@ -416,3 +416,17 @@ for message in sorted(run_checks(), key=lambda message: message.id):
     assert before == ""
     assert outbox.startswith("postroom.E012 postroom.django is an app of the tenants")
     assert push.startswith("postroom.E013 Each tenant has its own users, so postroom.processors.push would mix up")
+
+
+@pytest.mark.medium
+def test_a_flow_of_0_11_is_still_found_after_it_has_restarted(site: Tenants) -> None:
+    site.runs(
+        """
+import time
+from postroom.base.wire.message import Message
+from postroom.extend import broker
+broker().publish("chat", [Message("chat-7", b"0", {}, time.time())], 0, 30)
+"""
+    )
+    site.work()
+    assert site.runs('with schema_context("acme"): print(chat.status("chat-7").phase)') == "waiting\n"

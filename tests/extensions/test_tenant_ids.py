@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib
+import os
 import re
 import sys
 import time
@@ -343,6 +344,32 @@ def test_a_cancelled_flow_frees_the_id_of_its_tenant(postroom, shop, has_ended):
         assert shop.approve.status("order-7").phase == "waiting"
 
 
+def test_a_start_of_0_11_gives_its_tenant_no_access_to_another_tenants_flow(anywhere, deployed):
+    enqueue_as_0_11(deployed.approve, "acme", "old")
+    anywhere.consumer("--all", app=APP, SHOP_DATABASE=os.environ["SHOP_DATABASE"])
+    with set_tenant("acme"):
+        anywhere.until(lambda: deployed.approve.status("order-7").phase == "waiting")
+    enqueue_as_0_11(deployed.approve, "globex", "other", delay=HOUR)
+    with set_tenant("globex"):
+        assert deployed.approve.status("order-7").phase == "unknown"
+        notify_flow(deployed.approve, "order-7", "answer", "no")
+        deployed.approve.cancel("order-7")
+    with set_tenant("acme"):
+        notify_flow(deployed.approve, "order-7", "answer", "yes")
+        assert deployed.approve.result("order-7", timeout=TIMEOUT) == "acme:yes"
+
+
+def test_a_start_from_before_the_cancellation_does_not_revive_a_flow_of_0_11(postroom, shop):
+    enqueue_as_0_11(shop.approve, "acme", "old")
+    postroom.drain()
+    enqueue(shop.approve, "acme", "duplicate", delay=HOUR)
+    with set_tenant("acme"):
+        assert shop.approve.cancel("order-7") is True
+    postroom.advance(2 * HOUR)
+    postroom.drain()
+    assert shop.calls() == ["acme:old"]
+
+
 @pytest.mark.parametrize("kind", ["once", "sell"])
 def test_what_has_ended_under_0_11_is_found_and_does_not_run_again(postroom, shop, kind):
     job = getattr(shop, kind)
@@ -389,6 +416,18 @@ def test_a_delayed_job_of_0_11_is_cancelled_and_replaced_by_its_tenant(anywhere,
         assert deployed.plain.status("order-7").phase == "scheduled"
     ids = act_and_list("acme")
     assert sorted(ids) == ([] if action == "cancel" else ["order-7@tenant=acme", "order-7@tenant=globex"])
+
+
+@pytest.mark.parametrize("tenants", [("acme", "globex"), ("globex", "acme")])
+def test_a_cancellation_spares_another_tenants_job_of_0_11_with_the_same_id(anywhere, deployed, tenants):
+    for tenant in tenants:
+        enqueue_as_0_11(deployed.plain, tenant, "old", delay=HOUR)
+    with set_tenant("acme"):
+        if anywhere.url.startswith("postgres"):
+            with pytest.raises(PostroomError, match="outside a transaction"), deployed.Session.begin():
+                deployed.plain.cancel("order-7")
+        assert deployed.plain.cancel("order-7") is True
+    assert [event.headers["tenant"] for _, event in broker().peek_delayed("plain", 10)] == ["globex"]
 
 
 def test_a_tenant_finds_and_lists_only_its_own_jobs(own_registry, postroom):

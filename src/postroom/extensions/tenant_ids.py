@@ -28,7 +28,7 @@ from postroom.extend import (
 from postroom.extend import broker as current_broker
 
 from .results.results import find_results
-lazy from .results.old_data import former_id_in_results
+lazy from .results.old_data import owns_former_row
 lazy from .results.outcomes import skips_duplicates, stored_outcome, stores_outcomes
 
 MAX_READ: Final = 1000
@@ -57,9 +57,13 @@ def find_id(broker: Broker, address: Address, given_id: str, tenant: Tenant) -> 
 
 
 def former_id(broker: Broker, queue: str, event_id: str) -> str | None:
-    """Returns the id without its tenant, if release 0.11 has stored that tenant's job under it."""
-    # The broker comes first, because a job moves from there to the results.
-    return former_id_in_broker(broker, queue, event_id) or former_id_in_results(broker, queue, event_id)
+    """Returns the id without its tenant, if release 0.11 has stored that tenant's job under it. If several
+    tenants have used the id, it belongs to the one who has its row in the table ``results``."""
+    is_owner = owns_former_row(broker, queue, event_id)
+    if is_owner is None:
+        # The row is read again, because the job may have moved there from the broker meanwhile.
+        is_owner = bool(former_id_in_broker(broker, queue, event_id) or owns_former_row(broker, queue, event_id))
+    return split_id(event_id)[0] if is_owner else None
 
 
 def refuse_without_tenant(broker: Broker, queue: str, event_id: str, tenant: Tenant = NO_TENANT) -> None:
@@ -173,13 +177,13 @@ class TenantIds(Extension):
         return outcome
 
 
-def former_flow_id(broker: Broker, queue: str, flow_id: str) -> str | None:
-    """Does what ``former_id`` does, unless a flow has begun under the whole id, or the former one has ended as
-    cancelled."""
+def former_flow_id(broker: Broker, queue: str, flow_id: str, *, with_cancelled: bool = False) -> str | None:
+    """Does what ``former_id`` does, unless a flow has begun under the whole id. A former flow that has ended as
+    cancelled counts only ``with_cancelled``."""
     old_id = former_id(broker, queue, flow_id)
     if old_id is None or stored_outcome(broker, queue, flow_id) is not None:
         return None
-    return None if _is_cancelled_flow(broker, queue, old_id) else old_id
+    return old_id if with_cancelled or not _is_cancelled_flow(broker, queue, old_id) else None
 
 
 def _is_cancelled_flow(broker: Broker, queue: str, event_id: str) -> bool:

@@ -26,7 +26,7 @@ lazy from .detail_rules import detail_rules_of
 if TYPE_CHECKING:
     from postroom.brokers.base import Broker
 
-from .old_data import former_id_in_broker
+from .old_data import find_former_jobs
 
 log = logging.getLogger("postroom")
 
@@ -89,19 +89,24 @@ def cancel_now(
     is_erasure: bool = False,
 ) -> CancelOutcome:
     """Cancels an event as ``Broker.cancel`` does, and reports that. Raises BrokerError."""
-    former_id = former_id_in_broker(broker, queue, event_id)
-    if former_id is not None:
-        former_outcome = _cancel(broker, queue, former_id, running, None, is_erasure=is_erasure)
-        if former_outcome is CancelOutcome.CANCELLED:
-            return former_outcome
+    if _cancel_former_jobs(broker, queue, event_id, running=running, is_erasure=is_erasure):
+        return CancelOutcome.CANCELLED
     return _cancel(broker, queue, event_id, running, requested_at, is_erasure=is_erasure)
 
 
 def cancel_former_job(broker: Broker, queue: str, replacement: Message) -> None:
     """Cancels the job that release 0.11 has stored, and that a tenant's new one replaces. Raises BrokerError."""
-    former_id = former_id_in_broker(broker, queue, replacement.id)
-    if former_id is not None:
-        _cancel(broker, queue, former_id, running=False, requested_at=None, is_erasure=False)
+    _cancel_former_jobs(broker, queue, replacement.id, running=False, is_erasure=False)
+
+
+def _cancel_former_jobs(broker: Broker, queue: str, event_id: str, *, running: bool, is_erasure: bool) -> bool:
+    """Returns whether it has cancelled a job that release 0.11 has stored for the tenant in this id."""
+    jobs = find_former_jobs(broker, queue, event_id)
+    if jobs is None:
+        return False
+    if jobs.is_id_shared:  # Nothing is reported, because that would also describe the other tenant's job.
+        return broker.cancel_many(queue, jobs.includes) > 0
+    return _cancel(broker, queue, jobs.id, running, None, is_erasure=is_erasure) is CancelOutcome.CANCELLED
 
 
 def _cancel(

@@ -220,6 +220,9 @@ def _receive(queue: str, event: Message, signal: Signal) -> None:
         notification = msgspec.structs.replace(signal, flow=flow)
         _store_notification(store, stored, notification, signal.event_id or event.id, event.published)
     elif isinstance(signal, FlowCancellation):
+        if stored is None and (former_id := store.call(partial(former_flow_id, store.broker, queue, flow))):
+            signal = msgspec.structs.replace(signal, flow=former_id)  # The caller could not look it up in time.
+            stored = store.load(former_id)
         _receive_cancellation(store, stored, signal, event)
     elif stored is not None and stored.state is FlowState.WAITING and stored.record.lease == signal.lease:
         suspension = stored.record.suspension

@@ -20,9 +20,9 @@ class _UnfinishedFlow(Struct):
     event: Message | None = None
 
 
-def former_id_in_results(broker: Broker, queue: str, event_id: str) -> str | None:
-    """Returns the id without its tenant, if the table ``results`` has that tenant's job under it. A row that does
-    not say whose it is counts for every tenant, as it did then. Raises BrokerError."""
+def owns_former_row(broker: Broker, queue: str, event_id: str) -> bool | None:
+    """Returns whether this id's tenant owns what the table ``results`` has under the id without it, or None if there
+    is nothing. A row that does not say whose it is counts for every tenant, as it did then. Raises BrokerError."""
     former_id, label = split_id(event_id)
     stored = stored_outcome(broker, queue, former_id) if label else None
     if stored is None:
@@ -35,6 +35,4 @@ def former_id_in_results(broker: Broker, queue: str, event_id: str) -> str | Non
         headers = OutcomeRows.of(require_results(broker, queue)).read_tenant(former_id)
     else:
         return None  # The job has no result. If it is a dead letter, the broker knows its tenant.
-    if headers is not None and not may_belong_to(label, headers):
-        return None
-    return former_id
+    return headers is None or may_belong_to(label, headers)

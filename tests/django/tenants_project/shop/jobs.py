@@ -121,6 +121,13 @@ def outer(run: Run, schema: str) -> None:
 
 
 @flow
+def chat(run: Run, turn: int) -> None:
+    if turn == 0:
+        run.restart(1)
+    run.wait_for("message")
+
+
+@flow
 async def async_flow(run: AsyncRun, schema: str) -> None:
     await run.step(anote, schema, "async step")
     await run.step(step, schema, "plain step of an async flow")
