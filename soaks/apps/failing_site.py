@@ -54,7 +54,8 @@ def main(seconds: float, kinds: int) -> None:
     transport = QueueTransport()
     waited: list[float] = []
     end = time.perf_counter() + seconds
-    while time.perf_counter() < end:
+    # The first error of a kind takes longer. Even on a starved machine, most must be repeats.
+    while time.perf_counter() < end or len(waited) < 10 * kinds:
         for _ in range(50):
             before = time.perf_counter()
             transport.capture_envelope(made[len(waited) % kinds])
