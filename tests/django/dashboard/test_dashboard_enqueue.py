@@ -139,7 +139,7 @@ def test_the_command_runs_a_job_again(stage, queue, name, argument, expected):
 
 
 def test_the_arguments_of_an_older_version_are_upgraded(stage):
-    first = recorded(stage, "refund", *stage.publish("refund", {"amount": 2}))
+    first = recorded(stage, "refund", *stage.publish("refund", {"amount": 2}, headers={"postroom-version": 1}))
     _, second = command(stage, "publish", "refund", "--again", first)
     assert effect_of(stage, "refund", second)["n"] == [200]
 

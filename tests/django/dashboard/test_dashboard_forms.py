@@ -111,6 +111,7 @@ def test_a_double_click_cancels_one_job_although_the_page_reloads_between_the_cl
     assert page.evaluate("sessionStorage.submitted") is None
     assert actions(stage, "remind") == ["cancel"]
 
+    second_id = buttons.first.get_attribute("value")
     page.get_by_role("link", name="remind(").first.click()
     page.get_by_role("link", name="Run now …").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Run 1 job now?")
@@ -118,7 +119,7 @@ def test_a_double_click_cancels_one_job_although_the_page_reloads_between_the_cl
     page.get_by_role("button", name="Run 1 job now").dblclick()
     expect(page.locator("#last-action")).to_have_text("1 job set to run now. Show the job")
     assert actions(stage, "remind") == ["cancel", "retry"]
-    assert audit_entries(stage.broker, 1, "remind")[0].what == "made 1 job of remind due"
+    assert audit_entries(stage.broker, 1, "remind")[0].what == f"made 1 job of remind ({second_id}) due"
 
 
 def test_an_update_does_not_make_a_form_a_new_one(dashboard, page):
