@@ -45,7 +45,9 @@ def test_every_test_function_in_the_repository_is_collected(pytestconfig: pytest
     # The conformance suite of databases is collected in each module that imports it.
     suite = "tests/core/runtime/database_conformance.py"
     collected |= {(suite, name) for file, name in collected if file.endswith("_conformance.py")}
-    assert written - collected == set()
+    # tests/celery/test_transactions.py runs each of these files in a process of its own.
+    apart = {(file, name) for file, name in written if file.startswith("tests/celery/transactions_")}
+    assert written - collected - apart == set()
 
 
 def names_of_tests(scope: ast.Module | ast.ClassDef) -> list[str]:

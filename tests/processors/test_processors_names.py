@@ -75,6 +75,10 @@ def own_app(site: Site, name: str) -> None:
     site.write(f"own/{name}/models.py", MODELS)
 
 
+ONLY_THE_ORIGIN = "[<class 'postroom.django.models.Result'>]"
+"""The models that have rows after ``migrate``, which records the database's origin."""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["own", "ours"])
 def test_a_project_may_have_apps_of_the_same_names(tmp_path: Path, first: str) -> None:
@@ -89,7 +93,7 @@ def test_a_project_may_have_apps_of_the_same_names(tmp_path: Path, first: str) -
     assert {f"{name}_device" for name in OWN} < tables
     assert {"activity_page_day", "postroom_push_device", "postroom_activity_person"} < tables
     site.write("count.py", COUNT.replace("not list", "list"))
-    assert site.manage("shell", "--verbosity", "0", "-c", "import count").strip() == "[]"
+    assert site.manage("shell", "--verbosity", "0", "-c", "import count").strip() == ONLY_THE_ORIGIN
 
 
 ROUTER = """
