@@ -75,9 +75,9 @@ def test_a_reload_does_not_forget_the_jobs_that_have_yet_to_allocate(simulated, 
     assert len(simulated.ns()) > begun
 
 
-@pytest.mark.parametrize(("size", "begun"), [(1_000_000, 10), pytest.param(400_000_000, 2, marks=pytest.mark.medium)])
+@pytest.mark.parametrize(("size", "begun"), [(1_000_000, 16), pytest.param(400_000_000, 2, marks=pytest.mark.medium)])
 def test_slow_jobs_overlap_once_one_has_ended_small(simulated, size, begun):
-    simulated.publish("convert", *[{"download": 0, "size": size}] * 10)
+    simulated.publish("convert", *[{"download": 0, "size": size}] * 16)
     start(simulated, "convert")
     time.sleep(16)
     assert len(simulated.ns("begin")) == begun
