@@ -53,7 +53,9 @@ def begin() -> None:
         ids["celery"] = tasks.celery_task.delay("finished Celery task").id
         ids["detailed"] = workers.detailed.enqueue("kept argument")
     if RELEASE >= 5:
-        workers.schedules.set("rarely", workers.call, {"effect": "stored schedule"}, every=postroom.cron(RARELY))
+        # This source refuses an expression without a zone, but must read those that releases have stored.
+        every = postroom.cron(RARELY, timezone="UTC") if RELEASE >= 11 else postroom.cron(RARELY)
+        workers.schedules.set("rarely", workers.call, {"effect": "stored schedule"}, every=every)
         ids["answer"] = workers.answer.enqueue()
         workers.answer.result(ids["answer"], timeout=TIMEOUT)
         eventually(lambda: workers.schedules.get("rarely") is not None)
