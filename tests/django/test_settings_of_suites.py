@@ -131,7 +131,6 @@ def test_wrong_tasks_are_logged(db, postroom, caplog):
 def test_postroom(db, postroom, caplog):
     user = User.objects.create(username="ada")
     fail.enqueue()
-    assert postroom.revoked() == []  # This commits the job, which another namespace would leave in the outbox.
     with override_settings(POSTROOM={"LIVE_AUDIENCES": "shop.urls.audiences", "NAMESPACE": "other"}):
         with pytest.raises(SettingsError, match="unknown key"), override_settings(POSTROOM={"BORKER": ""}):
             pass

@@ -210,11 +210,12 @@ class OutboxDatabase:
             return self._locked_by_name(queue, wait=wait, silence=silence)
         return self._locked_by_file(queue, wait=wait)
 
-    def oldest(self, queue: str, limit: int) -> list[OutboxRow]:
+    def oldest(self, queue: str, limit: int, *, any_namespace: bool = False) -> list[OutboxRow]:
         """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
-        ``MAX_WINDOW_BYTES``. It leaves out those of other namespaces, and those that a living process holds."""
+        ``MAX_WINDOW_BYTES``. It leaves out those that a living process holds, and by default those of other
+        namespaces."""
         mark = self.dialect.mark
-        is_own, labels = self._select_namespace()
+        is_own, labels = ("TRUE", []) if any_namespace else self._select_namespace()
         of_queue = f"queue = {mark} AND {is_own}"
         # The first query finds the last row of the window. "earlier" is the total size of the rows before a row.
         sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE {of_queue} ORDER BY id LIMIT {limit}"  # noqa: S608

@@ -71,7 +71,8 @@ class BackgroundRelay:
         """Publishes and deletes all rows of ``queue`` on the calling thread, without the queue's lock. It is for rows
         that no other connection can see, as inside a test's transaction. Raises BrokerError and OutboxError."""
         with self._publishing_here:  # threads of a live server see the rows of one another
-            while rows := database.oldest(queue, PUBLISH_WINDOW):
+            # The test may have overridden the namespace since it wrote the rows.
+            while rows := database.oldest(queue, PUBLISH_WINDOW, any_namespace=True):
                 _, error = publish_rows(database, rows)
                 if error is not None:
                     raise error
