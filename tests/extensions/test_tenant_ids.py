@@ -370,6 +370,20 @@ def test_a_start_from_before_the_cancellation_does_not_revive_a_flow_of_0_11(pos
     assert shop.calls() == ["acme:old"]
 
 
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_flow_of_0_11_is_cancelled_although_its_lookup_is_slow(postroom, shop, monkeypatch, in_transaction):
+    def time_out(*args):
+        raise TimeoutError
+
+    enqueue_as_0_11(shop.approve, "acme", "old")
+    postroom.drain()
+    monkeypatch.setattr("postroom.extensions.tenant_ids.call_with_timeout", time_out)
+    with set_tenant("acme"), shop.Session.begin() if in_transaction else nullcontext():
+        shop.approve.cancel("order-7")
+    postroom.drain()
+    assert shop.approve.status("order-7").phase == "cancelled"
+
+
 @pytest.mark.parametrize("kind", ["once", "sell"])
 def test_what_has_ended_under_0_11_is_found_and_does_not_run_again(postroom, shop, kind):
     job = getattr(shop, kind)

@@ -59,6 +59,7 @@ def find_id(broker: Broker, address: Address, given_id: str, tenant: Tenant) -> 
 def former_id(broker: Broker, queue: str, event_id: str) -> str | None:
     """Returns the id without its tenant, if release 0.11 has stored that tenant's job under it. If several
     tenants have used the id, it belongs to the one who has its row in the table ``results``."""
+    # The row comes first, because a lookup on RabbitMQ can take long.
     is_owner = owns_former_row(broker, queue, event_id)
     if is_owner is None:
         # The row is read again, because the job may have moved there from the broker meanwhile.
@@ -165,7 +166,10 @@ class TenantIds(Extension):
         queue = request.queue
         event_id = request.event_id
         if split_id(event_id)[1] and role_of(queue) is QueueRole.FLOW:
-            old_id = unless_unavailable(partial(former_flow_id, current_broker(), queue, event_id))
+            look_up = partial(former_flow_id, current_broker(), queue, event_id)
+            # A transaction cannot wait. It sends a signal instead, whose worker looks the id up again.
+            joins_transaction = request.connection is not None or current().in_transaction()
+            old_id = unless_unavailable(look_up) if joins_transaction else look_up()
             if old_id is not None:
                 return cancel(structs.replace(request, event_id=old_id))
         if needs_check(queue, event_id, request.tenant):

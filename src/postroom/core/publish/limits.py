@@ -31,13 +31,15 @@ class LimitPublisher:
         connection = options.get("connection")
         refuse_async(f"{route.label}.set_limits", "aset_limits", connection)
         send_messages(CONTROLS, [_message(route, options)], connection=connection)
-        if _is_pause_without_connection(options) and not _is_in_transaction():
+        if _is_pause_without_connection(options) and not current().in_transaction():
             _wait_for_pause(route)
 
     def asend(self, route: Route[Any], options: LimitOptions) -> Coroutine[Any, Any, None]:
         async def publish() -> None:
             await asend_messages(CONTROLS, [_message(route, options)], connection=options.get("connection"))
-            if _is_pause_without_connection(options) and not await in_thread(lambda _: _is_in_transaction(), None):
+            if not _is_pause_without_connection(options):
+                return
+            if not await in_thread(lambda _: current().in_transaction(), None):
                 await in_thread(lambda _: _wait_for_pause(route), None, outbox=False)
 
         return in_callers_transaction(publish, options, f"{route.label}.aset_limits")
@@ -61,11 +63,6 @@ def _wait_for_pause(route: Route[Any]) -> None:
 
 def _is_pause_without_connection(options: LimitOptions) -> bool:
     return bool(options.get("paused")) and options.get("connection") is None
-
-
-def _is_in_transaction() -> bool:
-    database = current().database
-    return database is not None and database.in_transaction()
 
 
 def _message(route: Route[Any], options: Mapping[str, object]) -> Message:

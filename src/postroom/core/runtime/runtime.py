@@ -109,6 +109,10 @@ class Runtime:
         broker cannot be created in time for these messages."""
         return self._brokers.get(self.configuration.version) or self._create_broker(messages)
 
+    def in_transaction(self) -> bool:
+        """Returns whether the application's database has a transaction open, which a publish would join."""
+        return self.database is not None and self.database.in_transaction()
+
     def transactions(self) -> Transactions | None:
         """Returns the broker's ``Transactions``, which publishes inside the application's transactions without an
         outbox. Returns None if the broker cannot do that, or if a test must not use it."""

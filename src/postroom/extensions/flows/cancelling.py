@@ -39,8 +39,7 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
         return cancel(request.broker, request, proceed)
     queue = request.queue
     event_id = request.event_id
-    database = current().database
-    if request.connection is None and (database is None or not database.in_transaction()):
+    if request.connection is None and not current().in_transaction():
         return cancel(current_broker(), request, proceed) if _may_have_flow(queue, event_id) else proceed()
     # The cancellation takes effect at the commit, so a worker carries it out.
     is_flow = _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT)
