@@ -12,9 +12,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from testbed.scene import ROOT
+
 from . import chart
 
-ROOT = Path(__file__).resolve().parents[1]
 PAGES = (ROOT / "docs" / "performance.md", ROOT / "benchmarks" / "README.md")
 CHART = ROOT / "docs" / "images" / "everyday.svg"
 
