@@ -110,7 +110,8 @@ def test_retries_are_not_recorded_as_successes(local: Project) -> None:
         shop.python("for _ in range(10): ship.delay()")
         shop.until(lambda: "Most frequent error: OSError: the carrier is down" in problems())
     story = shop.run("-m", "postroom", "job", "order-4711")
-    assert re.findall(r"^attempt .*?: (\w+)", story, re.MULTILINE) == ["retried", "failed", "succeeded"]
+    attempts = re.findall(r"^(attempt .*?): (\w+)", story, re.MULTILINE)
+    assert attempts == [("attempt 1", "retried"), ("attempt 1, run 2", "failed"), ("attempt 1, run 3", "succeeded")]
     assert "OSError: the bank is down" in story
     assert not shop.dead()
 
