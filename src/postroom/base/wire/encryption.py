@@ -4,13 +4,13 @@ A secret is stored as the object ``{"postroom-secret": TOKEN}``. No text can be 
 Fernet's, and holds the JSON ``[type, value]``.
 """
 
-import base64
 import re
 import sys
 import traceback
 from collections.abc import Callable
 from functools import lru_cache, wraps
 from typing import Any, Final
+lazy import base64
 lazy import hmac
 
 import msgspec

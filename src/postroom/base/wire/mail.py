@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterable
 from contextlib import suppress
-from email.utils import parseaddr
 from typing import Final
+lazy from email.utils import parseaddr
 
 import msgspec
 from msgspec import Struct

@@ -19,9 +19,9 @@ import secrets
 import socket
 import sqlite3
 import stat
-import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
+lazy import tempfile
 
 from . import sidecar_files
 

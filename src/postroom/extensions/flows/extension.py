@@ -29,13 +29,14 @@ from postroom.extensions.results.output_rows import OutputPart
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
-from . import cancelling, erasing, pauses, step_handler
+from . import cancelling, pauses, step_handler
 from .failure import FinalFailure, failure_of_burial
 from .lost_result import checkpoint_of
 from .machine import BuryInput, DropInput, FollowUp, is_later_start, token_of
 from .signals import has_flow
 from .store import FlowStore
 from .timeline import final_timeline
+lazy from .erasing import erase_event
 
 _ERRORS = {Cause.EXPIRED: "Expired", Cause.ANSWERED: "Failed", Cause.ABORTED: "EventCancelled"}
 """The ``error`` of the StepFailed that a flow gets."""
@@ -119,7 +120,7 @@ class Flows(Extension):
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
         if request.erasure is not None:
-            return erasing.erase_event(request.erasure, request, proceed)
+            return erase_event(request.erasure, request, proceed)
         return cancelling.cancel_event(request, proceed)
 
 
