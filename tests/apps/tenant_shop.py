@@ -1,6 +1,7 @@
 """A shop whose tenants choose the same ids, for tests with real workers and with the plugin."""
 
 import os
+import time
 from pathlib import Path
 
 import sqlalchemy
@@ -31,6 +32,16 @@ def calls() -> list[str]:
 @job
 def plain(call: str) -> None:
     note(call)
+
+
+@job(max_attempts=1)
+def endless(call: str) -> None:
+    note(call)
+    try:
+        while True:
+            time.sleep(0.01)
+    finally:
+        note("stopped")
 
 
 @job(keep_results=600)

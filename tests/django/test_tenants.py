@@ -430,3 +430,26 @@ broker().publish("chat", [Message("chat-7", b"0", {}, time.time())], 0, 30)
     )
     site.work()
     assert site.runs('with schema_context("acme"): print(chat.status("chat-7").phase)') == "waiting\n"
+
+
+@pytest.mark.medium
+@pytest.mark.rabbitmq
+def test_a_schema_cancels_a_ready_job_of_0_11_on_rabbitmq_but_no_public_one(site: Tenants, rabbit_vhost: str) -> None:
+    site.env["PROJECT_BROKER"] = rabbit_vhost
+    site.runs(
+        """
+import json, time
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.extend import broker
+for place in ("cancelled", "kept"):
+    body = json.dumps({"schema": "public", "place": place}).encode()
+    broker().publish("plain", [Message(place, body, {h.CALL: True}, time.time())], 0, 30)
+plain.with_options(job_id="new").enqueue("public", "new")
+with schema_context("acme"):
+    plain.cancel("cancelled")
+    plain.cancel("new")
+"""
+    )
+    site.postroom("worker", "plain", "--until-empty")
+    assert site.places("public") == ["kept", "new"]

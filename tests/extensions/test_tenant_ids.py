@@ -432,6 +432,48 @@ def test_a_delayed_job_of_0_11_is_cancelled_and_replaced_by_its_tenant(anywhere,
     assert sorted(ids) == ([] if action == "cancel" else ["order-7@tenant=acme", "order-7@tenant=globex"])
 
 
+@pytest.mark.parametrize("tenant", ["acme", "globex"])
+@pytest.mark.parametrize("action", ["cancel", "replace"])
+@pytest.mark.parametrize("kind", ["plain", "sell"])
+def test_a_ready_job_of_0_11_is_cancelled_and_replaced_only_by_its_tenant(anywhere, deployed, kind, action, tenant):
+    job = getattr(deployed, kind)
+    enqueue_as_0_11(job, "acme", "old")
+    expected = [] if tenant == "acme" else ["acme:old"]
+    if action == "replace" and kind == "plain":
+        enqueue(job, tenant, "new", replace=True)
+        expected.append(f"{tenant}:new")
+    else:
+        with set_tenant(tenant):
+            job.cancel("order-7")
+        if action == "replace":  # A flow has no ``replace``.
+            enqueue(job, tenant, "new")
+            expected.append(f"{tenant}:new")
+    worker = anywhere.consumer("--all", "--until-empty", app=APP, SHOP_DATABASE=os.environ["SHOP_DATABASE"])
+    assert worker.wait(TIMEOUT) == 0
+    assert deployed.calls() == expected
+
+
+def test_a_tenants_cancellation_spares_a_ready_job_without_a_tenant(anywhere, deployed):
+    enqueue(deployed.plain, None, "common")
+    with set_tenant("acme"):
+        deployed.plain.cancel("order-7")
+    anywhere.consumer("--all", app=APP, SHOP_DATABASE=os.environ["SHOP_DATABASE"])
+    anywhere.until(lambda: deployed.calls() == ["-:common"])
+
+
+def test_a_running_job_of_0_11_is_found_and_stopped_only_by_its_tenant(anywhere, deployed):
+    enqueue_as_0_11(deployed.endless, "acme", "old")
+    anywhere.consumer("--all", app=APP, SHOP_DATABASE=os.environ["SHOP_DATABASE"])
+    anywhere.until(lambda: deployed.calls() == ["acme:old"])
+    with set_tenant("globex"):
+        assert not deployed.endless.cancel("order-7", running=True)
+    with set_tenant("acme"):
+        anywhere.until(lambda: deployed.endless.status("order-7").phase == "running")
+        assert deployed.endless.cancel("order-7") is False
+        assert deployed.endless.cancel("order-7", running=True) is True
+    anywhere.until(lambda: deployed.calls() == ["acme:old", "acme:stopped"])
+
+
 @pytest.mark.parametrize("tenants", [("acme", "globex"), ("globex", "acme")])
 def test_a_cancellation_spares_another_tenants_job_of_0_11_with_the_same_id(anywhere, deployed, tenants):
     for tenant in tenants:

@@ -113,6 +113,9 @@ class Listener(Protocol):
     def count_free_slots(self, queue: str) -> int:
         """Returns how many more events of the queue the listener could start now, for ``Session.transfer_keys``."""
 
+    def has_schemas(self, queue: str) -> bool:
+        """Returns whether the queue's application uses django-tenants, for ``is_former_job``."""
+
     def on_question(self, question: Question) -> Answer:
         """Returns this consumer's answer to ``Broker.ask``. For a ``CancelQuestion``, it first tries to cancel the
         event."""

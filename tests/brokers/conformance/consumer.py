@@ -256,6 +256,9 @@ class _Listener:
             ]
             consumer._session.give_back(recalled_deliveries)
 
+    def has_schemas(self, queue: str) -> bool:
+        return False
+
     def on_question(self, question: Question) -> Answer:
         with self._recording() as consumer:
             if isinstance(question, ReportQuestion):

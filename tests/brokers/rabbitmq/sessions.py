@@ -47,6 +47,9 @@ class Recorder:
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         self._record("recalled", queue)
 
+    def has_schemas(self, queue: str) -> bool:
+        return False
+
     def on_question(self, question: object) -> None: ...
 
     def on_resume(self, queue: str) -> None:

@@ -40,7 +40,7 @@ MIDDLEWARE = [
 ]
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
 
-POSTROOM = {"BROKER": "database", "CELERY": "shop.celery"}
+POSTROOM = {"BROKER": os.environ.get("PROJECT_BROKER", "database"), "CELERY": "shop.celery"}
 TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend"}}
 MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
 EMAIL_UNSUBSCRIBE_URL = "http://public/unsubscribe/"

@@ -77,7 +77,8 @@ class Arrivals:
             if self.cancelled.is_discarded_item(delivery.queue, message):
                 cancelled.append(delivery)
                 continue
-            if not self.cancelled.includes(delivery.queue, message):
+            has_schemas = self._listener.has_schemas(delivery.queue)
+            if not self.cancelled.includes(delivery.queue, message, has_schemas=has_schemas):
                 continue
             log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, message.id)
             if h.STEP in message.headers or records_starts(delivery.queue):

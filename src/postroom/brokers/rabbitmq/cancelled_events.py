@@ -17,8 +17,10 @@ from msgspec import Struct
 
 from postroom.base.wire.headers import is_continuation
 from postroom.base.wire.message import Message
+from postroom.base.wire.old_data import is_former_job
 from postroom.base.wire.step_key import item_prefix_of
 from postroom.base.wire.stream import CANCELLED, STREAM_RETENTION, Entry
+from postroom.base.wire.tenants import split_id
 
 from . import streams
 from .amqp.connection import NotFound
@@ -45,22 +47,45 @@ class CancelledEvent(Struct, frozen=True):
 _decode = msgspec.json.Decoder(CancelledEvent).decode
 
 
+def _without_tenant(event: CancelledEvent) -> CancelledEvent | None:
+    former_id, label = split_id(event.event)
+    return CancelledEvent(event.queue, former_id) if label else None
+
+
 class CancelledEvents:
     """The cancelled events that one consumer knows of."""
 
     def __init__(self, connect: ConnectionFactory) -> None:
         self._connect = connect
         self.known: dict[CancelledEvent, float] = {}  # the time of each cancellation, the oldest first
+        self._by_former_id: dict[CancelledEvent, set[CancelledEvent]] = {}
+        """The known events of tenants, by their ids without the tenant, under which release 0.11 has stored jobs."""
 
     def add(self, event: CancelledEvent, requested_at: float) -> None:
         self.known[event] = max(requested_at, self.known.pop(event, 0.0))
+        if (former := _without_tenant(event)) is not None:
+            self._by_former_id.setdefault(former, set()).add(event)
         if len(self.known) > MAX_REMEMBERED:
-            del self.known[next(iter(self.known))]
+            self._forget(next(iter(self.known)))
 
-    def includes(self, queue: str, event: Message) -> bool:
+    def _forget(self, event: CancelledEvent) -> None:
+        del self.known[event]
+        if (former := _without_tenant(event)) is not None:
+            self._by_former_id[former].remove(event)
+            if not self._by_former_id[former]:
+                del self._by_former_id[former]
+
+    def includes(self, queue: str, event: Message, *, has_schemas: bool) -> bool:
         """Returns whether the event was cancelled. An event that continues the work of another has the same id, and
-        must run even then."""
-        requested_at = self.known.get(CancelledEvent(queue, event.id))
+        must run even then. ``has_schemas`` is for ``is_former_job``."""
+        own = CancelledEvent(queue, event.id)
+        for cancelled in self._by_former_id.get(own, ()):
+            if is_former_job(event, cancelled.event, has_schemas=has_schemas) and self._covers(cancelled, event):
+                return True
+        return self._covers(own, event)
+
+    def _covers(self, cancelled: CancelledEvent, event: Message) -> bool:
+        requested_at = self.known.get(cancelled)
         if requested_at is None or is_continuation(event.headers):
             return False
         return event.published <= requested_at or isinstance(event, UndatedMessage)

@@ -214,7 +214,7 @@ async def move_out(
         """Moves a page of events. ``due`` returns an event's remaining delay, or None if the event must stay."""
         events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]
         for delay, group in groupby(events, lambda delay_and_event: delay_and_event[0]):
-            batch = [event for _, event in group if dead or not cancelled.includes(queue, event)]
+            batch = [event for _, event in group if dead or not cancelled.includes(queue, event, has_schemas=False)]
             if delay is not None and batch:
                 await asyncio.to_thread(receive, batch, delay, dead=dead)
         return [SweepAction.KEEP if delay is None else SweepAction.DROP for delay, _ in events]

@@ -34,6 +34,7 @@ from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.handler_loop import HandlerLoop, current_loop
 from postroom.core.runtime.runtime import current, override, settings
+from postroom.core.runtime.tenant import has_schemas
 from postroom.errors import DeclarationError, PostroomError
 
 from . import burial, fork, handler_log, lifeline, random_generators
@@ -375,6 +376,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         traits=assignment.traits,
         detail_rules=detail_rules_of(assignment),
         former_queues=tuple(address.queue for address in former),
+        has_schemas=has_schemas(),
     )
 
 

@@ -49,7 +49,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 39
+PROTOCOL = 40
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -108,6 +108,7 @@ class QueueDeclaration(HandlerOptions, frozen=True, kw_only=True, array_like=Tru
     retry_for: float | None = None
     detail_rules: dict[str, DetailRule] = msgspec.field(default_factory=dict)
     former_queues: tuple[str, ...] = ()
+    has_schemas: bool = False  # whether the application uses django-tenants
 
     @property
     def ordered(self) -> bool:

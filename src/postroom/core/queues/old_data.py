@@ -10,9 +10,10 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.old_data import may_be_tenants
 from postroom.base.wire.states import EventState
 from postroom.base.wire.tenants import is_chosen, split_id, tenant_of
-from postroom.core.runtime.runtime import current
+from postroom.core.runtime.tenant import has_schemas
 lazy from postroom.brokers.base import Broker
 lazy from postroom.brokers.interface.inspection import InspectedEvent, MissingQueue
 
@@ -81,16 +82,12 @@ def _find_without_tenant(broker: Broker, queue: str, event_id: str) -> Inspected
 
 
 def may_belong_to(label: str, headers: Headers) -> bool:
-    """Returns whether a job with these headers may be that of the tenant with this label. Release 0.11 has not sent
-    the schema of django-tenants, so its jobs count for every schema, as they did then."""
-    tenant = tenant_of(headers)
-    if _lacks_schema(headers):
-        return not tenant or tenant.label in label.split("/")
-    return tenant.label == label
+    """Does what ``may_be_tenants`` does, for this process's application."""
+    return may_be_tenants(label, headers, has_schemas=has_schemas())
 
 
 def _lacks_schema(headers: Headers) -> bool:
-    return h.TENANT_SCHEMA not in headers and h.TENANT_SCHEMA in current().extensions.context_headers()
+    return h.TENANT_SCHEMA not in headers and has_schemas()
 
 
 def _delayed_ids(broker: Broker, queue: str) -> set[str]:

@@ -26,6 +26,7 @@ from postroom.brokers.session import Delivery, Listener
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.former_names import Address, find_successor, former_queues
 from postroom.core.runtime.runtime import current, new_broker, settings
+from postroom.core.runtime.tenant import has_schemas
 from postroom.errors import job_is_on
 
 log = logging.getLogger("postroom")
@@ -254,6 +255,9 @@ class _DeliveryCollector(Listener):
 
     def on_disconnect(self, why: str) -> None:
         self._deliveries.clear()
+
+    def has_schemas(self, queue: str) -> bool:
+        return has_schemas()
 
     def on_question(self, question: Question) -> Answer:
         return None

@@ -31,10 +31,14 @@ def may_be_vague(tenant: Tenant) -> bool:
     ``set_tenant`` or with middleware, or a schema of django-tenants."""
     if tenant.name:
         return False
-    extensions = current().extensions
-    if extensions.may_name_tenants:
+    if current().extensions.may_name_tenants:
         return True
-    return not tenant.schema and h.TENANT_SCHEMA in extensions.context_headers()
+    return not tenant.schema and has_schemas()
+
+
+def has_schemas() -> bool:
+    """Returns whether the application uses django-tenants, so that each new job states its schema."""
+    return h.TENANT_SCHEMA in current().extensions.context_headers()
 
 
 def current_tenant() -> Tenant:

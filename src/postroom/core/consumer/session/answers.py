@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import Final
 
 from msgspec import Struct, json, structs
@@ -9,7 +10,8 @@ from msgspec import Struct, json, structs
 from postroom.base.policy.report import MAX_PAYLOAD_BYTES, ConsumerReport, HeldEventReport, RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.encryption import masked_json
-from postroom.base.wire.tenants import tenant_of
+from postroom.base.wire.old_data import is_former_job
+from postroom.base.wire.tenants import MARK, tenant_of
 from postroom.brokers.merged_reports import merged
 from postroom.brokers.questions import (
     Answer,
@@ -61,8 +63,17 @@ class QuestionResponder(Struct, frozen=True, kw_only=True):
     def _list_unfinished(self, queue: str) -> list[str]:
         return self.in_flight.ids_in(queue) + self.settlement.delayed_ticks.ids_in(queue)
 
+    def _find_events(self, queue: str, event_id: str) -> list[InFlightEvent]:
+        """Returns the events that an id means. There are several if it was published more than once."""
+        held_events = self.in_flight.in_queue(queue)
+        events = [event for event in held_events if event.delivery.message.id == event_id]
+        if held_events and MARK in event_id:
+            is_former = partial(is_former_job, has_schemas=self.queues[queue].declaration.has_schemas)
+            events += [event for event in held_events if is_former(event.delivery.message, event_id)]
+        return events
+
     def _find_status(self, question: StatusQuestion) -> HeldEventReport | None:
-        events = self.in_flight.find(question.queue, question.event)
+        events = self._find_events(question.queue, question.event)
         if not events:
             return None
         event = events[0]
@@ -140,7 +151,7 @@ class QuestionResponder(Struct, frozen=True, kw_only=True):
         mode = CancelMode(question.how)
         cancellation = PendingCancellation(time.monotonic(), bury=mode is CancelMode.BURY)
         results = []
-        for event in self.in_flight.find(question.queue, question.event):
+        for event in self._find_events(question.queue, question.event):
             if question.requested_at is not None and event.delivery.message.published > question.requested_at:
                 continue
             queue = self.queues[question.queue]

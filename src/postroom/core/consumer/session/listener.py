@@ -145,5 +145,9 @@ class SessionListener:
         state = self._queues[queue]
         return 0 if state.pool is None else state.pool.count_free_slots(state)
 
+    def has_schemas(self, queue: str) -> bool:
+        state = self._queues.get(queue)
+        return state is not None and state.declaration.has_schemas
+
     def on_question(self, question: Question) -> Answer:
         return self._answers.answer(question)

@@ -231,11 +231,8 @@ class InFlightEvents:
         self._events[event] = None
         return event
 
-    def find(self, queue: str, event_id: str) -> list[InFlightEvent]:
-        """Returns the events with this id. There are several if the id was published more than once."""
-        return [
-            event for event in self._events if event.delivery.queue == queue and event.delivery.message.id == event_id
-        ]
+    def in_queue(self, queue: str) -> list[InFlightEvent]:
+        return [event for event in self._events if event.delivery.queue == queue]
 
     def abandon_step(self, queue: str, prefix: str) -> list[InFlightEvent]:
         """Remembers that a flow no longer waits for the items with this prefix, and returns those in flight."""
