@@ -9,7 +9,7 @@ from postroom import Bury, Queue, Retry, Tick, assign_queue, current_event
 from . import FOLDER, HAS_TABLES, RELEASE, note
 
 REPAIRED = FOLDER / "repaired"
-"""The handlers ``die`` and ``limit`` succeed once this file exists."""
+"""The handlers ``die``, ``fail_at_first`` and ``limit`` succeed once this file exists."""
 HOUR = 3600
 
 limited = Queue("limited", dict[str, str], limit=1, limit_by="key")
@@ -32,6 +32,8 @@ def once(effect: str) -> None:
 
 @assign_queue(Queue("retrying", str, backoff=HOUR))
 def fail_at_first(name: str) -> None:
+    if current_event().attempt > 1 and not REPAIRED.exists():
+        raise Retry("the random backoff was too short", after=HOUR)
     note(f"{name} {current_event().attempt}")
     if current_event().attempt == 1:
         raise ConnectionError("the first attempt is meant to fail")
