@@ -171,10 +171,13 @@ def test_a_failed_restart_returns_unstarted_events_and_finishes_running_ones(eit
     # Of a quick queue many are taken at once.
     stage.publish("mail", *({"n": n} for n in range(200)))
     stage.until(lambda: len(stage.ns()) == 200)
-    stage.publish("mail", {"n": 200, "do": "gate"}, *({"n": n} for n in range(201, 205)))
+    # Any of these may come first on RabbitMQ, if they arrive while the prefetch changes.
+    mails = set(range(200, 205))
+    stage.publish("mail", *({"n": n, "do": "gate"} for n in sorted(mails)))
     stage.publish("letters", {"n": 500, "do": "gate"}, *({"n": n} for n in range(501, 505)), headers={h.KEY: "k"})
     # Others of it are taken too, unless the consumer has seen for long enough how slow it has become.
-    stage.until(lambda: {200, 500} <= set(stage.ns("begin")))
+    stage.until(lambda: 500 in stage.ns("begin") and mails & set(stage.ns("begin")))
+    (running_mail,) = mails & set(stage.ns("begin"))
     break_handler(stage, "mail")
     break_handler(stage, "letters")
     stage.publish("sound", *({"n": n} for n in range(300, 305)))  # with the third the executor is recycled
@@ -186,10 +189,10 @@ def test_a_failed_restart_returns_unstarted_events_and_finishes_running_ones(eit
     stage.until(lambda: {400, 401} <= set(stage.ns()))
     assert pids(stage, 401) == pids(stage, 400) != pids(stage, 0)
     stage.open_gate()
-    stage.until(lambda: 200 in stage.ns())
+    stage.until(lambda: running_mail in stage.ns())
     fix_handler(stage, "mail")
     fix_handler(stage, "letters")
-    stage.until(lambda: {204, 504} <= set(stage.ns()))  # RabbitMQ does not tell what is in hand
+    stage.until(lambda: {*mails, 504} <= set(stage.ns()))  # RabbitMQ does not tell what is in hand
     assert sorted(stage.ns()) == [*range(205), *range(300, 305), 400, 401, *range(500, 505)]
     assert [n for n in stage.ns() if n >= 500] == [*range(500, 505)]
     assert set(attempts(stage, *range(205), *range(500, 505))) == {1}
