@@ -41,7 +41,7 @@ class Arrivals:
         self._undelivered: set[asyncio.Task[object]] = set()  # tasks that hold events which the listener has not seen
 
     def arrived(self, deliveries: list[Delivery]) -> None:
-        if self.cancelled.known:
+        if deliveries and self.cancelled.known:
             deliveries = self._without_cancelled(deliveries)
         if deliveries and self._queues[deliveries[0].queue].rules.throttle is not None:
             # Events from other programs, or from accounts that may not bind the shards, arrive in the main queue.
@@ -70,6 +70,7 @@ class Arrivals:
         """Deletes the events that were cancelled, and returns the others. A flow's step and a task of Celery are
         returned as events that have ended, because only their contents say who waits for them."""
         cancelled = []
+        has_schemas = self._listener.has_schemas(deliveries[0].queue)
         for delivery in deliveries:
             message = delivery.message
             if h.BURYING in message.headers:
@@ -77,7 +78,6 @@ class Arrivals:
             if self.cancelled.is_discarded_item(delivery.queue, message):
                 cancelled.append(delivery)
                 continue
-            has_schemas = self._listener.has_schemas(delivery.queue)
             if not self.cancelled.includes(delivery.queue, message, has_schemas=has_schemas):
                 continue
             log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, message.id)

@@ -239,7 +239,7 @@ class InFlightEvents:
         self._abandoned_steps[queue, prefix] = None
         if len(self._abandoned_steps) > MAX_REMEMBERED:
             self._abandoned_steps.popitem(last=False)
-        return [event for event in self._events if event.delivery.queue == queue and self.is_abandoned(event)]
+        return [event for event in self.in_queue(queue) if self.is_abandoned(event)]
 
     def is_abandoned(self, event: InFlightEvent) -> bool:
         """Returns whether the event is an item of a step that was passed to ``abandon_step``."""
@@ -250,7 +250,7 @@ class InFlightEvents:
         return step in self._abandoned_steps and h.BURYING not in message.headers
 
     def ids_in(self, queue: str) -> list[str]:
-        return [event.delivery.message.id for event in self._events if event.delivery.queue == queue]
+        return [event.delivery.message.id for event in self.in_queue(queue)]
 
     def remove(self, events: Iterable[InFlightEvent]) -> None:
         """Forgets events that were settled or returned to the broker."""
