@@ -1,6 +1,7 @@
 """A session holds no more than its prefetch, however often that changes, and is counted as one worker."""
 
 import asyncio
+import itertools
 import random
 import time
 from contextlib import closing, suppress
@@ -44,6 +45,36 @@ def test_a_changed_prefetch_includes_what_is_held_already(broker):
         consumer.ack(held[:1])
         assert ids(consumer.next(queue, 1)) == [events[2].id]
         assert broker.figures(queue).ready == 17
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.medium
+def test_a_stream_of_events_keeps_its_order_while_the_prefetch_changes(broker):
+    queue, events = new_queue(), messages(4000)
+    broker.declare(queue)
+
+    async def body(session, recorder):
+        def finish_all_but_the_newest(deliveries):
+            session.ack(recorder.deliveries[-len(deliveries) - 1 : -1])
+
+        def publish():
+            for batch in itertools.batched(events, 5, strict=True):
+                broker.publish(queue, list(batch), 0, 30)
+
+        recorder.act = finish_all_but_the_newest
+        session.subscribe(queue, 1000)
+        session.set_slots(queue, 1, is_estimate=False)
+        publishing = asyncio.create_task(asyncio.to_thread(publish))
+        await recorder.until(lambda: recorder.deliveries)
+        prefetches = itertools.cycle([400, 1000])
+        while not publishing.done():
+            session.subscribe(queue, next(prefetches))
+            await asyncio.sleep(0.07)
+        await publishing
+        await recorder.until(lambda: len(recorder.deliveries) == len(events))
+        assert ids(recorder.deliveries) == [event.id for event in events]
+
+    consuming(broker, body)
 
 
 @pytest.mark.rabbitmq

@@ -33,6 +33,9 @@ class Acks:
         """The number of finished deliveries whose acknowledgements have not been sent."""
         return len(self._finished)
 
+    def is_unsent(self, tag: int) -> bool:
+        return tag in self._finished
+
     def delivered(self, tags: Sequence[int]) -> None:
         self._order.extend(tags)
         self._in_hand.update(tags)

@@ -92,8 +92,8 @@ class SessionNotices:
         now = asyncio.get_running_loop().time()
         answer = {}
         for queue in self._subscriptions.by_name.keys() & question.queues:
-            window = self._subscriptions.by_name[queue].windows.main
-            recent_count = window.count_consumers(now - question.seconds)
+            subscription = self._subscriptions.by_name[queue]
+            recent_count = subscription.windows.main.count_consumers(now - question.seconds)
             if recent_count:
-                answer[queue] = census.Share(recent_count, is_present=window.capacity > 0)
+                answer[queue] = census.Share(recent_count, is_present=subscription.is_present)
         return msgspec.json.encode(answer)

@@ -188,6 +188,11 @@ class RabbitMQSubscription:
         return self.wanted is not None and self.wanted < (self.windows.demand.prefetch or 0)
 
     @property
+    def is_present(self) -> bool:
+        """Whether the subscription counts as a worker of its queue."""
+        return self.windows.main.capacity > 0 or self._is_replacing_consumers
+
+    @property
     def free(self) -> bool:
         """Whether the subscription is active and below its prefetch, so that RabbitMQ may deliver more."""
         return self.windows.demand.prefetch is not None and self.aligned and not self._is_full(self.windows.main)
@@ -308,6 +313,8 @@ class RabbitMQSubscription:
         self._is_replacing_consumers = True
         try:
             await self._wait_until_quiet(window)
+            if self._may_cancel_first(window):
+                await self._cancel(window)
             old_consumers = list(window.consumers)
             if prefetch := self.windows.plan(window).prefetch:
                 await self._consume(window, prefetch)
@@ -315,6 +322,18 @@ class RabbitMQSubscription:
         finally:
             self._is_replacing_consumers = False
         self._must_resize |= self.windows.plan(window).must_shrink  # An old consumer may have received more.
+
+    def _may_cancel_first(self, window: Window) -> bool:
+        """Returns whether the window can do without a consumer for a moment. That keeps the order, which a quorum
+        queue does not keep between two consumers.
+
+        RabbitMQ must go on counting the worker, or a check would report it as missing. Only a quorum queue counts a
+        cancelled consumer, and only until its deliveries are acknowledged. A shard could go to another session.
+        """
+        demand = self.windows.demand
+        if demand.is_shard or demand.is_classic:
+            return False
+        return window.in_hand > 0 or self._acks.is_unsent(window.last_tag)
 
     async def _wait_until_quiet(self, window: Window) -> None:
         """Waits briefly until no delivery can be in flight, and until quick events have left their room."""
