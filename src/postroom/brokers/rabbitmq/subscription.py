@@ -136,6 +136,7 @@ class RabbitMQSubscription:
             self.windows.update(has_urgent=False)
         self._must_resize = False
         self._is_replacing_consumers = False
+        self._vacated: Window | None = None  # its consumer is cancelled, and the next one has not subscribed yet
         self._acks = Acks()
         self._ack_sender.reset(self._acks)
         self._unexamined: list[Delivery] = []  # these wait for their notes, or behind an event that does
@@ -314,10 +315,12 @@ class RabbitMQSubscription:
         try:
             await self._wait_until_quiet(window)
             if self._may_cancel_first(window):
+                self._vacated = window
                 await self._cancel(window)
             old_consumers = list(window.consumers)
             if prefetch := self.windows.plan(window).prefetch:
                 await self._consume(window, prefetch)
+            self._vacated = None
             await self._cancel(window, old_consumers)
         finally:
             self._is_replacing_consumers = False
@@ -569,6 +572,8 @@ class RabbitMQSubscription:
     async def _leave(self, channel: Channel) -> None:
         """Cancels the AMQP consumers before the channel is closed (see ``Channel.close``)."""
         self.wanted = None
+        if self._vacated is not None:  # The close has interrupted a replacement, and there must be one to cancel.
+            await self._consume(self._vacated, 1)
         await self._change(None)
 
 
