@@ -461,6 +461,27 @@ def test_a_tenants_cancellation_spares_a_ready_job_without_a_tenant(anywhere, de
     anywhere.until(lambda: deployed.calls() == ["-:common"])
 
 
+@pytest.mark.parametrize("kind", ["plain", "kept", "once"])
+def test_a_job_of_0_11_stays_succeeded_for_its_tenant_after_a_late_cancellation(anywhere, deployed, kind):
+    job = getattr(deployed, kind)
+    enqueue_as_0_11(job, "acme", "old")
+    worker = anywhere.consumer("--all", "--until-empty", app=APP, SHOP_DATABASE=os.environ["SHOP_DATABASE"])
+    assert worker.wait(TIMEOUT) == 0
+    with set_tenant("globex"):
+        assert job.status("order-7").phase == "unknown"
+    with set_tenant("acme"):
+        assert job.status("order-7").phase == "succeeded"
+        assert not job.cancel("order-7")
+        assert job.status("order-7").phase == "succeeded"
+        if kind != "plain":
+            assert job.result("order-7") == "acme:old"
+        if kind != "once":
+            enqueue(job, "acme", "new", delay=HOUR)
+            assert job.status("order-7").phase == "scheduled"
+            assert job.cancel("order-7") is True
+            assert job.status("order-7").phase == "cancelled"
+
+
 def test_a_running_job_of_0_11_is_found_and_stopped_only_by_its_tenant(anywhere, deployed):
     enqueue_as_0_11(deployed.endless, "acme", "old")
     anywhere.consumer("--all", app=APP, SHOP_DATABASE=os.environ["SHOP_DATABASE"])

@@ -30,8 +30,8 @@ from postroom.extend import (
 from .flows import pauses
 from .flows.signals import has_flow
 from .flows.store import FlowStore
-from .locate import EventFacts, locate
-from .tenant_ids import find_id
+from .locate import EventFacts, in_history, locate
+from .tenant_ids import find_id, former_id_in_history
 
 
 class FoundCall(Struct, frozen=True):
@@ -52,9 +52,19 @@ def find_call(broker: Broker, route: Route[Any], given_id: str, tenant: Tenant) 
     calls = []
     # The present address comes last, so that a call is not missed while it is forwarded.
     for address in (*addresses_in_use(broker, route), Address.of(route)):
-        event_id = find_id(broker, address, id_at(address, route, given_id), tenant)
-        calls.append(FoundCall(address.queue, event_id, locate(broker, address.queue, event_id)))
+        calls.append(_find_at(broker, address, id_at(address, route, given_id), tenant))
     return max(reversed(calls), key=lambda call: _relevance(broker, call))
+
+
+def _find_at(broker: Broker, address: Address, given_id: str, tenant: Tenant) -> FoundCall:
+    queue = address.queue
+    event_id = find_id(broker, address, given_id, tenant)
+    facts = locate(broker, queue, event_id)
+    may_be_former = given_id != event_id and (not facts.is_found or facts.outcome is Outcome.CANCELLED)
+    old_id = former_id_in_history(broker, queue, event_id) if may_be_former else None
+    if old_id is not None and (ending := in_history(broker, queue, old_id)) is not None:
+        return FoundCall(queue, old_id, ending)
+    return FoundCall(queue, event_id, facts)
 
 
 def _relevance(broker: Broker, call: FoundCall) -> int:

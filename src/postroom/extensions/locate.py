@@ -4,7 +4,6 @@ No store knows every event. The broker and its consumers have those that have no
 ``results`` has flows and kept results. The history has the last attempt of the others.
 """
 
-import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -18,16 +17,16 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState, Outcome
-from postroom.errors import BrokerError, OutboxError, PostroomError
+from postroom.errors import BrokerError, OutboxError
 from postroom.extend import (
     Broker,
     InspectedEvent,
     MissingQueue,
     OutboxSource,
     current,
+    last_attempt,
     read_closure,
     relayed_sources,
-    store_of,
 )
 
 from .flows.later_starts import find_new_start
@@ -39,8 +38,6 @@ from .results.outcomes import stored_outcome, stores_outcomes
 from .results.results import find_results
 from .results.states import ENDED, FlowState
 from .results.stored_outcome import StoredOutcome
-
-log = logging.getLogger("postroom")
 
 MAX_OUTBOX_ROWS = 1000
 OUTBOX_TIMEOUT = 5.0
@@ -158,11 +155,7 @@ def _state_of_flow(stored: int, event: RunState) -> RunState:
 
 def in_history(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     """Returns how the history says that an event has ended, or None if it does not say so or cannot be read."""
-    try:
-        attempt = store_of(broker).last_attempt(queue, event_id)
-    except PostroomError as error:
-        log.debug("the history of %s %s cannot be read: %s", queue, event_id, error)
-        return None
+    attempt = last_attempt(broker, queue, event_id)
     if attempt is None or attempt.final_outcome is None:
         return None
     if attempt.final_outcome is Outcome.SUCCEEDED and has_flow(queue) and not attempt.ending:
@@ -246,10 +239,8 @@ def _was_requeued(broker: Broker, queue: str, event_id: str, stored: StoredOutco
     """Returns whether a row still has the failure of an event that waits again where RabbitMQ does not show it."""
     if broker.shows_events or stored.outcome is not Outcome.FAILED:
         return False
-    with suppress(PostroomError):
-        attempt = store_of(broker).last_attempt(queue, event_id)
-        return attempt is not None and attempt.is_requeue and attempt.ended > stored.row.at
-    return False
+    attempt = last_attempt(broker, queue, event_id)
+    return attempt is not None and attempt.is_requeue and attempt.ended > stored.row.at
 
 
 def _is_leftover(facts: EventFacts, stored: StoredOutcome | None) -> bool:

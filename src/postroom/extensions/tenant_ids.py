@@ -26,6 +26,7 @@ from postroom.extend import (
     role_of,
 )
 from postroom.extend import broker as current_broker
+lazy from postroom.extend import last_attempt
 
 from .results.results import find_results
 lazy from .results.old_data import owns_former_row
@@ -48,11 +49,37 @@ def find_id(broker: Broker, address: Address, given_id: str, tenant: Tenant) -> 
     if given_id == event_id and not runs_once:
         return event_id  # ``enqueue`` has returned it, so an older job is not meant.
     old_id = former_id(broker, queue, event_id)
-    if old_id is None or stored_outcome(broker, queue, event_id) is not None:
+    if old_id is None or _has_own_outcome(broker, queue, event_id, old_id):
         return event_id
     is_free = not runs_once or _is_cancelled_flow(broker, queue, old_id)
     if is_free and broker.find(queue, event_id) is not None:
         return event_id
+    return old_id
+
+
+def _has_own_outcome(broker: Broker, queue: str, event_id: str, old_id: str) -> bool:
+    """Returns whether the whole id has an outcome, other than a cancellation that came too late for the old job."""
+    own = stored_outcome(broker, queue, event_id)
+    if own is None:
+        return False
+    if own.is_flow or own.outcome is not Outcome.CANCELLED:
+        return True
+    return stored_outcome(broker, queue, old_id) is None or _has_own_attempt(broker, queue, event_id)
+
+
+def _has_own_attempt(broker: Broker, queue: str, event_id: str) -> bool:
+    """Returns whether the history shows that a job with this id has existed."""
+    attempt = last_attempt(broker, queue, event_id)
+    return attempt is not None and not attempt.is_presumed
+
+
+def former_id_in_history(broker: Broker, queue: str, event_id: str) -> str | None:
+    """Returns the id without its tenant, if that tenant's job from release 0.11 has run under it since the upgrade,
+    and none has run under the whole id."""
+    old_id, label = split_id(event_id)
+    attempt = last_attempt(broker, queue, old_id) if label else None
+    if attempt is None or attempt.tenant.label != label or _has_own_attempt(broker, queue, event_id):
+        return None
     return old_id
 
 

@@ -3,6 +3,7 @@
 import copy
 import hashlib
 import heapq
+import logging
 import math
 import re
 import time
@@ -27,12 +28,14 @@ from postroom.base.wire.tenants import NO_TENANT
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
 from postroom.core.runtime.runtime import current, new_broker
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, PostroomError
 lazy from postroom.brokers.sqlite.history import SQLiteSegments
 
 from . import packing
 from .attempt import Gap, RecordedAttempt, deciding, storable
 from .stream import StreamSegments, find_entry_after
+
+log = logging.getLogger("postroom")
 
 UNRECORDED: Final = "finished" + RECENT_SUFFIX
 """The stream to which consumers append while they work without recording attempts."""
@@ -415,6 +418,15 @@ def store_of(broker: Broker) -> HistoryStore:
 
 
 _cached_store: Final = lru_cache(maxsize=4)(HistoryStore)  # a store may have loaded a stream
+
+
+def last_attempt(broker: Broker, queue: str, event_id: str) -> RecordedAttempt | None:
+    """Returns the attempt that decides how an event stands, or None if the history has none or cannot be read."""
+    try:
+        return store_of(broker).last_attempt(queue, event_id)
+    except PostroomError as error:
+        log.debug("the history of %s %s cannot be read: %s", queue, event_id, error)
+        return None
 
 
 def admit_unrecorded(broker: Broker, timeout: float) -> None:
