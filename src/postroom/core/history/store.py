@@ -3,7 +3,6 @@
 import copy
 import hashlib
 import heapq
-import logging
 import math
 import re
 import time
@@ -14,6 +13,7 @@ from functools import lru_cache
 from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Final
+lazy import logging
 
 from msgspec import structs
 
@@ -34,8 +34,6 @@ lazy from postroom.brokers.sqlite.history import SQLiteSegments
 from . import packing
 from .attempt import Gap, RecordedAttempt, deciding, storable
 from .stream import StreamSegments, find_entry_after
-
-log = logging.getLogger("postroom")
 
 UNRECORDED: Final = "finished" + RECENT_SUFFIX
 """The stream to which consumers append while they work without recording attempts."""
@@ -425,7 +423,7 @@ def last_attempt(broker: Broker, queue: str, event_id: str) -> RecordedAttempt |
     try:
         return store_of(broker).last_attempt(queue, event_id)
     except PostroomError as error:
-        log.debug("the history of %s %s cannot be read: %s", queue, event_id, error)
+        logging.getLogger("postroom").debug("the history of %s %s cannot be read: %s", queue, event_id, error)
         return None
 
 
