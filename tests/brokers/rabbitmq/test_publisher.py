@@ -211,12 +211,13 @@ def test_closing_meanwhile_leaves_nobody_in_the_dark(broker: RabbitMQBroker, que
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_an_interrupted_publisher_loses_no_confirmed_event(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a time limit raises them, anywhere."""
-    # One may strike in a callback of the garbage collector. pytest's hook for that must not be struck by the next.
+    # One may strike in a callback of the garbage collector, or end a thread. pytest's hooks for these must not be
+    # struck by the next.
+    monkeypatch.setattr(threading, "excepthook", threading.__excepthook__)
     monkeypatch.setattr(sys, "unraisablehook", sys.__unraisablehook__)
 
     class Interrupted(BaseException):
