@@ -167,9 +167,12 @@ def test_a_silent_host_delays_no_other_service(site, command, workers):
     assert site.time_a_single_push("Message") < PROMPT
     eventually(lambda: "did not answer in time" in site.problems(), site.problems, 40)
     assert site.time_a_single_push("Another message") < PROMPT
+    assert " failed" not in site.here.log()
     site.services.fault = lambda request: None
     site.wait_for("News", 400)
-    assert " failed" not in site.stop()
+    # A request that times out after the service has answered a later one is charged to its device.
+    failures = [line for line in site.stop().splitlines() if " failed" in line]
+    assert all("attempt 1 failed" in line and "did not answer in time" in line for line in failures), failures
 
 
 @pytest.mark.parametrize(
