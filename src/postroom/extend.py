@@ -55,7 +55,7 @@ To publish
 To use the broker
     ``Broker``, with ``Figures``, ``InspectedEvent``, ``SweepAction``, ``CancelMode``, ``ResultsTable`` and
     ``Transactions``, and its errors ``MissingQueue`` and ``ValueRefused``. A ``TypedStream`` has ``DecodedEntry``s of
-    one type. ``last_attempt`` looks an event up in the history, whose attempts have a ``LogLine`` for each kept line.
+    one type. ``last_attempt`` reads a ``RecordedAttempt`` from the history, with a ``LogLine`` for each kept line.
     ``read_closure`` finds the pause or hold for which an event waits.
     ``check_broker_url`` validates a URL without loading its broker. ``unserved_queues`` finds events that wait for no
     worker, and ``forward_events`` moves them.
@@ -105,7 +105,7 @@ lazy from postroom.brokers.transactions import Transactions
 lazy from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 lazy from postroom.core.executor.main_thread import needs_main_thread
 lazy from postroom.core.executor.offloading import OffloadScope
-lazy from postroom.core.history.attempt import LogLine
+lazy from postroom.core.history.attempt import LogLine, RecordedAttempt
 lazy from postroom.core.history.store import last_attempt
 lazy from postroom.core.outbox.after_commit import wake_after_session
 lazy from postroom.core.outbox.connection import join_transaction

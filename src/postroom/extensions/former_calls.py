@@ -30,8 +30,8 @@ from postroom.extend import (
 from .flows import pauses
 from .flows.signals import has_flow
 from .flows.store import FlowStore
-from .locate import EventFacts, in_history, locate
-from .tenant_ids import find_id, former_id_in_history
+from .locate import EventFacts, ending_of, locate
+from .tenant_ids import find_id, former_attempt
 
 
 class FoundCall(Struct, frozen=True):
@@ -61,9 +61,9 @@ def _find_at(broker: Broker, address: Address, given_id: str, tenant: Tenant) ->
     event_id = find_id(broker, address, given_id, tenant)
     facts = locate(broker, queue, event_id)
     may_be_former = given_id != event_id and (not facts.is_found or facts.outcome is Outcome.CANCELLED)
-    old_id = former_id_in_history(broker, queue, event_id) if may_be_former else None
-    if old_id is not None and (ending := in_history(broker, queue, old_id)) is not None:
-        return FoundCall(queue, old_id, ending)
+    attempt = former_attempt(broker, queue, event_id) if may_be_former else None
+    if attempt is not None and (ending := ending_of(attempt)) is not None:
+        return FoundCall(queue, attempt.id, ending)
     return FoundCall(queue, event_id, facts)
 
 

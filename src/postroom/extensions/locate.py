@@ -23,6 +23,7 @@ from postroom.extend import (
     InspectedEvent,
     MissingQueue,
     OutboxSource,
+    RecordedAttempt,
     current,
     last_attempt,
     read_closure,
@@ -156,9 +157,14 @@ def _state_of_flow(stored: int, event: RunState) -> RunState:
 def in_history(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     """Returns how the history says that an event has ended, or None if it does not say so or cannot be read."""
     attempt = last_attempt(broker, queue, event_id)
-    if attempt is None or attempt.final_outcome is None:
+    return None if attempt is None else ending_of(attempt)
+
+
+def ending_of(attempt: RecordedAttempt) -> EventFacts | None:
+    """Returns how an event has ended with this attempt, or None if it goes on."""
+    if attempt.final_outcome is None:
         return None
-    if attempt.final_outcome is Outcome.SUCCEEDED and has_flow(queue) and not attempt.ending:
+    if attempt.final_outcome is Outcome.SUCCEEDED and has_flow(attempt.queue) and not attempt.ending:
         return None  # The flow has only begun to wait.
     return EventFacts(EventState.UNKNOWN, attempt.final_outcome, attempt.attempt, attempt.error)
 

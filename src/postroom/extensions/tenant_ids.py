@@ -26,7 +26,7 @@ from postroom.extend import (
     role_of,
 )
 from postroom.extend import broker as current_broker
-lazy from postroom.extend import last_attempt
+lazy from postroom.extend import RecordedAttempt, last_attempt
 
 from .results.results import find_results
 lazy from .results.old_data import owns_former_row
@@ -73,14 +73,14 @@ def _has_own_attempt(broker: Broker, queue: str, event_id: str) -> bool:
     return attempt is not None and not attempt.is_presumed
 
 
-def former_id_in_history(broker: Broker, queue: str, event_id: str) -> str | None:
-    """Returns the id without its tenant, if that tenant's job from release 0.11 has run under it since the upgrade,
-    and none has run under the whole id."""
+def former_attempt(broker: Broker, queue: str, event_id: str) -> RecordedAttempt | None:
+    """Returns the last attempt under the id without its tenant, if that tenant's job from release 0.11 has made it
+    since the upgrade, and no job has run under the whole id."""
     old_id, label = split_id(event_id)
     attempt = last_attempt(broker, queue, old_id) if label else None
     if attempt is None or attempt.tenant.label != label or _has_own_attempt(broker, queue, event_id):
         return None
-    return old_id
+    return attempt
 
 
 def former_id(broker: Broker, queue: str, event_id: str) -> str | None:

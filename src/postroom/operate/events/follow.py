@@ -9,8 +9,7 @@ from msgspec import structs
 from postroom.base.policy.report import HeldEventReport
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
-from postroom.core.history.store import store_of
-from postroom.errors import PostroomError
+from postroom.core.history.store import last_attempt
 from postroom.extensions.locate import EventFacts, find_closure
 from postroom.extensions.results.outcomes import stored_outcome
 
@@ -69,15 +68,11 @@ class StoryFollower:
         """Returns a value that changes when the event moves. It needs only lookups by id."""
         broker = self._broker
         event = broker.find(self._queue, self._id) if broker.shows_events else None
-        try:
-            attempt = store_of(broker).last_attempt(self._queue, self._id)
-        except PostroomError:  # The story names this gap.
-            attempt = None
         return (
             held and (held.consumer, held.attempt, held.running),
             event and (event.state, event.message),
             stored_outcome(broker, self._queue, self._id),
-            attempt,
+            last_attempt(broker, self._queue, self._id),
         )
 
     def _with_news(self, held: HeldEventReport | None) -> EventStory:
