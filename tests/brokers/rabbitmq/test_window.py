@@ -12,8 +12,9 @@ import pytest
 from postroom.base.wire.headers import KEY, URGENT
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import topology
+from postroom.brokers.rabbitmq.subscription import RabbitMQSubscription
 from testbed.scene import until
-from testbed.waiting import eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, message, messages, new_queue
 from tests.brokers.rabbitmq.sessions import consuming
@@ -75,6 +76,41 @@ def test_a_stream_of_events_keeps_its_order_while_the_prefetch_changes(broker):
         assert ids(recorder.deliveries) == [event.id for event in events]
 
     consuming(broker, body)
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.medium
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_a_worker_between_two_consumers_is_counted_and_closes_cleanly(broker, monkeypatch, has_finished):
+    queue = new_queue()
+    broker.publish(queue, messages(1500), 0, 30)
+
+    async def body(session, recorder):
+        is_between = asyncio.Event()
+
+        async def stall(subscription, window, prefetch):
+            assert not window.consumers
+            monkeypatch.undo()
+            is_between.set()
+            await asyncio.Future()
+
+        session.subscribe(queue, 1000)
+        session.set_slots(queue, 1, is_estimate=False)
+        await recorder.until(lambda: len(recorder.deliveries) == 1000)
+        monkeypatch.setattr(RabbitMQSubscription, "_consume", stall)
+        session.subscribe(queue, 400 if has_finished else 2400)
+        if has_finished:
+            session.ack(recorder.deliveries)
+        await asyncio.wait_for(is_between.wait(), TIMEOUT)
+        assert await asyncio.to_thread(broker.consumer_counts, [queue]) == {queue: 2}
+        if not has_finished:
+            session.ack(recorder.deliveries[::2])  # Each of these needs an acknowledgement of its own.
+
+    with closing(Consumer(broker)) as other:
+        other.take(queue, 1)
+        consuming(broker, body)
+    eventually(lambda: broker.figures(queue).consumers == 0)
+    eventually(lambda: broker.figures(queue).ready == (500 if has_finished else 1000))
 
 
 @pytest.mark.rabbitmq
