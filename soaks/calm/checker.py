@@ -14,8 +14,7 @@ MAX_RATIO = 1.2
 MAX_DELIVERIES = 1.5
 """How often RabbitMQ may deliver a job, on average."""
 MAX_KEYED_RATIO = 1.4
-MAX_KEYED_DELIVERIES = 2.0
-"""The same limits for RabbitMQ in rounds with keys, where a worker can choose only among the jobs that it holds."""
+"""``MAX_RATIO`` for RabbitMQ in rounds with keys, where a worker can choose only among the jobs that it holds."""
 
 COMPLAINT = re.compile(r"^\S+ \S+ (warning|error|critical) |\b(WARNING|ERROR|CRITICAL)\b|Warning: |^Traceback ")
 """Matches a line of Postroom's log, of Celery's, or of Python itself."""
@@ -64,11 +63,18 @@ def measure(plan: Plan, outcomes: dict[str, Outcome]) -> Iterator[tuple[str, str
     for broker, outcome in outcomes.items():
         prefix, max_ratio, max_deliveries = "", MAX_RATIO, MAX_DELIVERIES
         if plan.key and broker == "rabbitmq":
-            prefix, max_ratio, max_deliveries = "keyed_", MAX_KEYED_RATIO, MAX_KEYED_DELIVERIES
+            prefix, max_ratio, max_deliveries = "keyed_", MAX_KEYED_RATIO, _max_keyed_deliveries(plan)
         if len(outcomes) > 1:
             yield broker, f"{prefix}ratio", outcome.seconds / quickest, max_ratio
         if outcome.deliveries is not None:
             yield broker, f"{prefix}deliveries", outcome.deliveries / len(plan.work), max_deliveries
+
+
+def _max_keyed_deliveries(plan: Plan) -> int:
+    """A worker may have prefetched a shard's whole backlog, which is delivered again when the shard moves. A shard
+    may move once in any round. If the workers stop in turn, it may move from each of them to the next."""
+    moves = plan.workers if plan.operation in ("restart", "replace") else 1
+    return 1 + moves
 
 
 def _check_runs(plan: Plan, outcome: Outcome) -> Iterator[tuple[str, str]]:

@@ -76,11 +76,17 @@ def test_several_workers_keep_only_the_order_of_each_key():
     assert violated_rules(ORDERED, starts=[2, 1, 0, 3]) == ["rabbitmq: order"]
 
 
-def test_keys_on_rabbitmq_have_their_own_limits():
+def test_keys_on_rabbitmq_have_their_own_limit_of_time():
     seconds = CALM.seconds * checker.MAX_KEYED_RATIO + 1
-    deliveries = len(ORDERED.work) * checker.MAX_KEYED_DELIVERIES + 1
-    rules = violated_rules(ORDERED, seconds=seconds, deliveries=deliveries)
-    assert rules == ["rabbitmq: keyed_ratio", "rabbitmq: keyed_deliveries"]
+    assert violated_rules(ORDERED, seconds=seconds) == ["rabbitmq: keyed_ratio"]
+
+
+@pytest.mark.parametrize(("operation", "times"), [("", 2), ("add", 2), ("reload", 2), ("restart", 4), ("replace", 4)])
+def test_a_keyed_job_may_be_delivered_again_for_each_worker_that_stops(operation, times):
+    plan = replace(ORDERED, workers=3, operation=operation)
+    most_deliveries = times * len(plan.work)
+    assert violated_rules(plan, deliveries=most_deliveries) == []
+    assert violated_rules(plan, deliveries=most_deliveries + 1) == ["rabbitmq: keyed_deliveries"]
 
 
 def test_only_deliveries_of_jobs_are_counted_however_the_frames_are_split():
