@@ -12,7 +12,7 @@ import pytest
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
 from postroom.brokers.rabbitmq import session, session_link, subscriptions, topology
-from postroom.brokers.rabbitmq.absences import Absences, InUse, Lookup, Missing
+from postroom.brokers.rabbitmq.absences import ROUTING_KEY, Absences, InUse, Lookup, Missing
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
@@ -60,6 +60,22 @@ def replace_queue(url: str, arguments: dict[str, object]) -> None:
         channel = connection.channel()
         channel.queue_delete("mail")
         channel.queue_declare("mail", durable=True, arguments=arguments)
+
+
+@pytest.mark.medium
+def test_workers_are_still_counted_after_a_lookup_without_an_answer(url: str) -> None:
+    with closing(RabbitMQBroker(url, None)) as broker:
+        broker.publish("mail", [message() for _ in range(5)], 0, TIMEOUT)
+        with pika.BlockingConnection(pika.URLParameters(url)) as lost_worker:
+            channel = lost_worker.channel()
+            notices = channel.queue_declare("", exclusive=True).method.queue
+            channel.queue_bind(notices, topology.EXCHANGE, ROUTING_KEY)
+            assert broker.figures("mail").consumers == 0
+            assert channel.queue_declare(notices, passive=True).method.message_count == 1
+        with closing(Consumer(broker)) as worker:
+            worker.take("mail", 1)
+            worker.take("mail", 1, prefetch=2)  # RabbitMQ now counts two consumers.
+            assert broker.figures("mail").consumers == 1
 
 
 @pytest.mark.parametrize(

@@ -83,8 +83,8 @@ SAMPLE_INTERVAL = 5.0
 MANAGEMENT_RETRY_DELAY = 30.0
 """Seconds before the management API is tried again after a failure."""
 
-LOOKUP_RETRY_DELAY = 30.0
-"""Seconds before the workers are asked again what is missing, after that has failed."""
+BROADCAST_RETRY_DELAY = 30.0
+"""Seconds before the workers are asked a question again, after it has failed."""
 
 PURGE_PASSES = 5
 """How often a purge reads the delay queues at most. A pass misses the events that are moving between two of them."""
@@ -134,7 +134,7 @@ class RabbitMQBroker(Broker):
         """The forms of the queues that were adopted. They outlast connections: see ``topology.declare_queue``."""
         self._management: Management | None = None
         self._ask_management_after = 0.0  # by the monotonic clock
-        self._look_up_after = 0.0  # likewise
+        self._ask_workers_after: dict[object, float] = {}  # likewise, for each function that asks them
         self._unchecked_hazards: list[str] = []
         self._last_management_error = ""  # the last logged error; empty once the API answers again
         if management is not None:
@@ -521,10 +521,10 @@ class RabbitMQBroker(Broker):
             try:
                 return await ask(connection, *arguments)
             except BrokerError:
-                self._look_up_after = time.monotonic() + LOOKUP_RETRY_DELAY
+                self._ask_workers_after[ask] = time.monotonic() + BROADCAST_RETRY_DELAY
                 return None
 
-        if time.monotonic() < self._look_up_after:
+        if time.monotonic() < self._ask_workers_after.get(ask, 0.0):
             return None
         return self._request(try_asking)
 
