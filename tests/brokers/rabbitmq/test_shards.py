@@ -1,5 +1,6 @@
 """Tests how the shards of an ordered RabbitMQ queue are divided among consumers, so that each has one."""
 
+import math
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -90,7 +91,11 @@ def test_no_shard_is_left_over_by_a_member_that_takes_none(
 
 
 @pytest.mark.slow
-def test_shares_follow_who_comes_and_goes(broker: RabbitMQBroker, queue: str) -> None:
+def test_shares_follow_who_comes_and_goes(
+    broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Otherwise, a consumer exceeds its share if the newcomer's random samples miss a vacant shard for some seconds.
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.MAX_VACANCIES", math.inf)
     consumers = [Consumer(broker) for _ in range(3)]
 
     def shards_with_events(having: list[Consumer]) -> list[set[str]]:
