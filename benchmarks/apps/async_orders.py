@@ -62,12 +62,6 @@ if SYSTEM == "postroom":
     bind(Session)
     send = job(concurrency=CONCURRENCY)(work).aenqueue
 
-elif SYSTEM == "taskiq":
-    from taskiq_pg.asyncpg import AsyncpgBroker
-
-    broker = AsyncpgBroker(URL, write_kwargs={"min_size": 1})  # all systems share 100 connections
-    start, stop, send = broker.startup, broker.shutdown, broker.task("work")(work).kiq
-
 elif SYSTEM == "saq":
     import saq
 

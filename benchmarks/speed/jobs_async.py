@@ -1,10 +1,9 @@
 """The row ``sqlalchemy`` of the bench ``jobs``: async jobs that read a row and save it, with SQLAlchemy on asyncpg.
 
 Each system has one worker process, and keeps its jobs in the application's database. It runs one job at a time, and
-then five, as does the plain loop.
+then five, as does the plain loop. Taskiq is left out, because taskiq-postgres 0.1.2 does not work with Taskiq 0.13.
 """
 
-import time
 from contextlib import ExitStack, closing
 from functools import partial
 
@@ -16,7 +15,6 @@ APP = "benchmarks.apps.async_orders"
 ROUNDS, SECONDS, BACKLOG_SECONDS = 30, 50, 0.3
 WARM_UP = 20
 PEERS = {
-    "taskiq": ("taskiq_pg", f"taskiq worker {APP}:broker --workers 1 --log-level WARNING --max-async-tasks {{}}"),
     "saq": ("saq", f"saq {APP}.settings --quiet"),
     "procrastinate": ("procrastinate", f"procrastinate --log-level warning -a {APP}.app worker -c {{}}"),
 }
@@ -45,10 +43,6 @@ def _rates(project: Project, stack: ExitStack, workers: dict[str, str], concurre
         sites[name] = stack.enter_context(closing(project.site(contender)))
     for site in sites.values():
         stack.enter_context(site.at_work())
-    if "taskiq" in sites:
-        time.sleep(
-            5
-        )  # Its worker never sees the jobs that are sent before it listens, and does not say when it does.
     rates = {name: site.ask("orders", WARM_UP) for name, site in sites.items()}
 
     def backlog(name: str) -> Figures:
