@@ -296,7 +296,9 @@ def _compare(result: Result, row: str, small: dict[str, Figures], large: dict[st
                 ratio = max(large[operation][name], floor) / max(small[operation][name], floor)
                 figure = f"{row}/{operation}/{name}"
                 result.aim_at_most(figure, ratio, bound)
-                if is_claimed:
+                # A worker lists the queues once a minute, to find those that no worker serves.
+                counts_listing = (row, operation) == ("jobs", "idle") and name in ("buffers", "steps")
+                if is_claimed and not counts_listing:
                     result.at_most(figure, ratio, TIMING_MARGIN if name == "cpu_ms" else CONSTANT)
                 mark = "!" if ratio > bound else " "
                 cells.append(f"{name} {small[operation][name]:>11,.1f} to {large[operation][name]:>12,.1f}{mark}")
